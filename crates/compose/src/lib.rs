@@ -1,10 +1,12 @@
-//! Compose files as one tree: variables filled in, short forms made long, files and what they include or
-//! extend put together. Every part knows its file and line.
+//! Compose files in, specs out.
 //!
-//! *Flow.* [`load`] reads each text with [`yaml`], fills in `variables`, makes forms `long`, follows `extends`
-//! and `include`, and lets `merge` add the next file.
+//! *Flow.* [`load`] makes one tree of several files, in which every part knows its file and line: it reads each text
+//! with `yaml`, fills in `variables`, makes forms `long`, follows `extends` and `include`, and lets `merge` add the
+//! next file. [`stack::read`] turns that tree into the specs of services, networks, secrets and configs. [`values`]
+//! parses single values, for these files and for the flags of `clusterctl`.
 //!
-//! What never lives here: what the keys mean for a cluster, and opening files: the caller hands in how.
+//! What never lives here: connections to a cluster, and printing. The caller opens the Compose files; only [`stack`]
+//! reads the files that they name beside them.
 
 mod dotenv;
 mod emit;
@@ -15,6 +17,8 @@ mod needed;
 mod node;
 mod paths;
 mod scalar;
+pub mod stack;
+pub mod values;
 mod variables;
 mod yaml;
 
@@ -22,5 +26,5 @@ pub use dotenv::read as read_env_file;
 pub use emit::emit;
 pub use load::{Loaded, Outside, Source, Unset, load};
 pub use needed::keep_services;
-pub use node::{Map, Node, Place, Problem, Value};
+pub use node::{Map, Node, Problem, SourcePlace, Value};
 pub use scalar::{Meaning, meaning};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::merge::{merge, merge_below, merge_service, settle, unite};
-use crate::node::{Map, Node, Place, Problem, Value};
+use crate::node::{Map, Node, Problem, SourcePlace, Value};
 use crate::variables::{Known, fill};
 use crate::{dotenv, long, paths, yaml};
 
@@ -29,7 +29,7 @@ pub struct Outside<'a> {
 pub struct Unset {
     pub name: String,
     /// Where it is first used.
-    pub place: Place,
+    pub place: SourcePlace,
     /// How a `$` that begins no variable is written there.
     pub dollar: &'static str,
 }
@@ -64,7 +64,7 @@ pub fn load(sources: &[Source], outside: &Outside<'_>) -> Result<Loaded, Problem
             None => root = Some(more),
         }
     }
-    let place = Place { file: "".into(), line: 0 };
+    let place = SourcePlace { file: "".into(), line: 0 };
     let mut root = root.unwrap_or_else(|| Node::new(Value::Map(Map::default()), place));
     settle(&mut root);
     if let Some(root) = root.map_mut() {
@@ -127,7 +127,7 @@ impl Loader<'_> {
                 None => whole = Some(document),
             }
         }
-        let place = Place { file: file.name.clone(), line: 1 };
+        let place = SourcePlace { file: file.name.clone(), line: 1 };
         whole.ok_or_else(|| Problem { place, problem: "is empty".to_owned() })
     }
 
@@ -330,7 +330,7 @@ impl Loader<'_> {
 }
 
 fn variables(path: &str, text: &str, known: Known<'_>) -> Result<Vec<dotenv::Pair>, Problem> {
-    let place = |line| Place { file: path.into(), line };
+    let place = |line| SourcePlace { file: path.into(), line };
     let read = dotenv::read(text, known);
     read.map(|read| read.pairs).map_err(|(line, problem)| Problem { place: place(line), problem })
 }

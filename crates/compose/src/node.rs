@@ -7,13 +7,13 @@ use crate::scalar::{Meaning, meaning};
 
 /// Where something is written.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct SourcePlace {
     pub file: Arc<str>,
     /// The first is 1.
     pub line: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourcePlace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file, self.line)
     }
@@ -23,14 +23,14 @@ impl fmt::Display for Place {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {problem}")]
 pub struct Problem {
-    pub place: Place,
+    pub place: SourcePlace,
     pub problem: String,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
     pub value: Value,
-    pub place: Place,
+    pub place: SourcePlace,
     pub onto: Onto,
 }
 
@@ -56,7 +56,7 @@ pub enum Value {
 }
 
 impl Node {
-    pub fn new(value: Value, place: Place) -> Self {
+    pub fn new(value: Value, place: SourcePlace) -> Self {
         Self { value, place, onto: Onto::Join }
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use libyaml_safer::{Encoding, EventData as Event, Mark, Parser, ScalarStyle};
 
 use self::mistakes::Stop;
-use crate::node::{Map, Node, Onto, Place, Problem, Value};
+use crate::node::{Map, Node, Onto, Problem, SourcePlace, Value};
 
 /// Anchors can make a small file huge; no Compose file comes near.
 const NODES_MAX: usize = 200_000;
@@ -52,8 +52,8 @@ impl<R: BufRead> Reader<'_, R> {
         Ok((event.data, line(event.start_mark)))
     }
 
-    fn at(&self, line: usize) -> Place {
-        Place { file: self.file.clone(), line }
+    fn at(&self, line: usize) -> SourcePlace {
+        SourcePlace { file: self.file.clone(), line }
     }
 
     fn refuse(&self, line: usize, problem: impl Into<String>) -> Problem {

@@ -1,4 +1,4 @@
-//! What each verb does, one file per noun and verb.
+//! The nouns of the command line, and what each verb does: one file per noun and verb, with its arguments.
 
 pub mod cluster;
 pub mod completions;
@@ -7,7 +7,6 @@ pub mod cp;
 pub mod doctor;
 pub mod exec;
 pub mod explain;
-pub mod file;
 pub mod image;
 pub mod inspect;
 pub mod lab;
@@ -17,18 +16,88 @@ pub mod node;
 pub mod ps;
 pub mod registry;
 pub mod run;
+pub mod secrets;
 pub mod service;
 pub mod stack;
 pub mod version;
 pub mod volume;
 
-use crate::Invocation;
-use crate::cli::Command;
-use crate::client::Client;
-use crate::contexts;
-use crate::error::Error;
+use clap::Subcommand;
+use cluster_client::Error;
 
-/// Runs the command; the exit code when it did what was asked.
+use crate::invocation::{Invocation, wait};
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Manage services
+    #[command(subcommand)]
+    Service(service::Verb),
+    /// Run applications of several services, from Compose files
+    #[command(subcommand)]
+    Stack(stack::Verb),
+    /// Manage nodes
+    #[command(subcommand)]
+    Node(node::Verb),
+    /// Manage images on the workers
+    #[command(subcommand)]
+    Image(image::Verb),
+    /// Manage networks, in which services find each other by name
+    #[command(subcommand)]
+    Network(network::Verb),
+    /// Manage volumes: data that outlives the tasks that use it
+    #[command(subcommand)]
+    Volume(volume::Verb),
+    /// Manage secrets: files that only the tasks of services get to see
+    #[command(subcommand)]
+    Secret(secrets::SecretVerb),
+    /// Manage configs: files that services get
+    #[command(subcommand)]
+    Config(secrets::ConfigVerb),
+    /// Manage registry logins
+    #[command(subcommand)]
+    Registry(registry::Verb),
+    /// Manage managers, which hold the cluster's state
+    #[command(subcommand)]
+    Manager(manager::Verb),
+    /// Manage the cluster: settings, join tokens, certificates and snapshots
+    #[command(subcommand)]
+    Cluster(cluster::Verb),
+    /// Run a program in a running task
+    Exec(exec::Args),
+    /// Copy files to or from a running task
+    Cp(cp::Args),
+    /// Run a program once, such as a migration
+    Run(Box<run::Args>),
+    /// Explain why a task runs where it does, or why it waits
+    Explain(explain::Args),
+    /// Manage contexts: the clusters that you connect to
+    #[command(subcommand)]
+    Context(context::Verb),
+    /// Run a test cluster on this machine
+    #[command(subcommand)]
+    Lab(lab::Verb),
+    /// Check whether this machine can be a manager or a worker
+    ///
+    /// Each check reports what it found, why it matters and how to fix it. Nothing is changed. Exit
+    /// codes: 0 all checks passed, perhaps with warnings; 1 a check failed; 5 no check failed, but
+    /// a worker would be degraded.
+    Doctor(Box<doctor::Args>),
+    /// Print a shell completion script
+    Completions(completions::Args),
+
+    // Docker's words for what nouns above have, too.
+    /// List the tasks of all services
+    #[command(hide = true)]
+    Ps(ps::Args),
+    /// Show everything about a service or a node
+    #[command(hide = true)]
+    Inspect(inspect::Args),
+    /// Print the versions of this program and of the cluster
+    #[command(hide = true)]
+    Version(version::Args),
+}
+
+/// Runs the command, and returns the exit code.
 pub fn run(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
     let code = act(command, invocation)?;
     // These have no use for a cluster, or are about the context itself.
@@ -36,7 +105,8 @@ pub fn run(command: &Command, invocation: &mut Invocation) -> Result<i32, Error>
         command,
         Command::Context(_) | Command::Lab(_) | Command::Doctor(_) | Command::Completions(_)
     );
-    if let Some(warning) = contexts::warning_of_end(&invocation.global).filter(|_| !is_elsewhere) {
+    if !is_elsewhere && let Some(warning) = context::expiry::warning(&invocation.global.selection())
+    {
         invocation.printer.say(&warning);
     }
     Ok(code)
@@ -49,8 +119,8 @@ fn act(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
         Command::Node(verb) => wait(node::run(verb, invocation)).map(|()| 0),
         Command::Manager(verb) => wait(manager::run(verb, invocation)).map(|()| 0),
         Command::Image(verb) => wait(image::run(verb, invocation)).map(|()| 0),
-        Command::Secret(verb) => wait(file::run_secret(verb, invocation)).map(|()| 0),
-        Command::Config(verb) => wait(file::run_config(verb, invocation)).map(|()| 0),
+        Command::Secret(verb) => wait(secrets::run_secret(verb, invocation)).map(|()| 0),
+        Command::Config(verb) => wait(secrets::run_config(verb, invocation)).map(|()| 0),
         Command::Network(verb) => wait(network::run(verb, invocation)).map(|()| 0),
         Command::Volume(verb) => wait(volume::run(verb, invocation)).map(|()| 0),
         Command::Registry(verb) => wait(registry::run(verb, invocation)).map(|()| 0),
@@ -66,58 +136,5 @@ fn act(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
         Command::Version(args) => wait(version::run(args, invocation)).map(|()| 0),
         Command::Doctor(args) => wait(doctor::run(args, invocation)),
         Command::Completions(args) => completions::run(args, invocation).map(|()| 0),
-    }
-}
-
-/// Works on this thread, and looks after connections on another: this one may stand still for as long as
-/// nobody reads what it prints, and managers give up who does not answer them for some seconds.
-pub fn wait<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .map_err(|error| Error::refused("starting the runtime").cause(error.to_string()))?;
-    let done = runtime.block_on(work);
-    // Looking up a name may still be under way; nobody waits for it any more.
-    runtime.shutdown_background();
-    done
-}
-
-impl Invocation {
-    fn client(&self) -> Result<Client, Error> {
-        Client::of(&self.global, &self.clock)
-    }
-}
-
-/// Does something for each of several objects: all are tried, each failure is told, the first
-/// decides how the program ends.
-async fn for_each<T>(
-    invocation: &mut Invocation,
-    objects: &[T],
-    mut act: impl AsyncFnMut(&mut Invocation, &T) -> Result<(), Error>,
-) -> Result<(), Error> {
-    let mut first: Option<Error> = None;
-    let last = objects.len().saturating_sub(1);
-    for (place, object) in objects.iter().enumerate() {
-        if let Err(error) = act(invocation, object).await {
-            match first {
-                None if place == last => return Err(error),
-                None => {
-                    invocation.printer.error(&error);
-                    first = Some(error);
-                }
-                Some(_) => invocation.printer.error(&error),
-            }
-        }
-    }
-    match first {
-        None => Ok(()),
-        Some(first) => Err(Error {
-            message: format!("some of {} objects could not be processed", objects.len()),
-            code: None,
-            causes: Vec::new(),
-            hint: None,
-            exit: first.exit,
-        }),
     }
 }

@@ -3,23 +3,20 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::io::{self, Write as _};
 use std::time::Duration;
 
 use clap::{Arg, Command, CommandFactory as _};
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
-use clap_complete::env::{CompleteEnv, Shells};
+use clap_complete::env::CompleteEnv;
+use cluster_client::contexts::{Selection, Store};
+use cluster_client::{Client, Error};
 
-use crate::cli::{Cli, Global};
-use crate::client::Client;
-use crate::clock::Clock;
+use crate::cli::Cli;
+use crate::commands::completions::VARIABLE;
+pub use crate::commands::completions::script;
 use crate::commands::stack::stack_of;
-use crate::commands::{node, service, wait};
-use crate::contexts::Store;
-use crate::error::Error;
+use crate::invocation::wait;
 
-/// With it in the environment, the program answers a shell and does nothing else.
-const VARIABLE: &str = "CLUSTERCTL_COMPLETE";
 /// A shell stands still meanwhile.
 const PATIENCE: Duration = Duration::from_secs(1);
 
@@ -32,23 +29,6 @@ enum Kind {
     Node,
     Stack,
     Context,
-}
-
-/// The script that a shell reads to complete for `program`.
-pub fn script(shell: &str, program: &str) -> io::Result<Vec<u8>> {
-    let shells = Shells::builtins();
-    let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("no shell {shell}"));
-    let mut script = Vec::new();
-    let name = "clusterctl";
-    let completer = shells.completer(shell).ok_or_else(unknown)?;
-    completer.write_registration(VARIABLE, name, name, program, &mut script)?;
-    if shell == "zsh" {
-        // As a file of zsh's own it is read at the first tab, which must not be in vain.
-        let first =
-            "[[ $funcstack[1] = _clusterctl ]] && _clap_dynamic_completer_clusterctl \"$@\"";
-        writeln!(script, "{first}")?;
-    }
-    Ok(script)
 }
 
 /// Answers a shell that asks, and ends the program then.
@@ -92,21 +72,21 @@ fn names(kind: Kind) -> Vec<CompletionCandidate> {
 }
 
 async fn of_cluster(kind: Kind) -> Result<Vec<String>, Error> {
-    let global = global(std::env::args_os().skip_while(|word| word != "--"));
-    let mut client = Client::of(&global, &Clock::default())?;
+    let selection = selection(std::env::args_os().skip_while(|word| word != "--"));
+    let mut client = Client::open(&selection, PATIENCE)?;
     let look = async {
         Ok(match kind {
             Kind::Node => {
-                let nodes = node::ls::all(&mut client, true).await?;
+                let nodes = client.all_nodes(true).await?;
                 nodes.into_iter().map(|node| node.name).collect()
             }
             Kind::Stack => {
-                let services = service::ls::all(&mut client, true).await?;
+                let services = client.all_services(true).await?;
                 let stacks = services.iter().filter_map(stack_of).map(str::to_owned);
                 stacks.collect::<BTreeSet<_>>().into_iter().collect()
             }
             _ => {
-                let services = service::ls::all(&mut client, true).await?;
+                let services = client.all_services(true).await?;
                 let names = services.into_iter().filter_map(|service| service.spec);
                 let end = if kind == Kind::Scale { "=" } else { "" };
                 names.map(|spec| spec.name + end).collect()
@@ -118,8 +98,8 @@ async fn of_cluster(kind: Kind) -> Result<Vec<String>, Error> {
 }
 
 /// The cluster that the line so far speaks of.
-fn global(words: impl Iterator<Item = impl AsRef<OsStr>>) -> Global {
-    let mut global = Global { context: None, context_file: None, timeout: PATIENCE };
+fn selection(words: impl Iterator<Item = impl AsRef<OsStr>>) -> Selection {
+    let mut selection = Selection::default();
     let words: Vec<String> =
         words.map(|word| word.as_ref().to_string_lossy().into_owned()).collect();
     for (place, word) in words.iter().enumerate() {
@@ -128,12 +108,12 @@ fn global(words: impl Iterator<Item = impl AsRef<OsStr>>) -> Global {
             None => (word.as_str(), words.get(place + 1).cloned()),
         };
         match flag {
-            "--context" => global.context = value,
-            "--context-file" => global.context_file = value.map(Into::into),
+            "--context" => selection.name = value,
+            "--context-file" => selection.file = value.map(Into::into),
             _ => {}
         }
     }
-    global
+    selection
 }
 
 #[cfg(test)]
@@ -175,17 +155,8 @@ mod tests {
     }
 
     #[test]
-    fn scripts_ask_the_program() {
-        for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-            let script = String::from_utf8(script(shell, "/opt/clusterctl").unwrap()).unwrap();
-            assert!(script.contains("/opt/clusterctl") && script.contains(VARIABLE), "{script}");
-        }
-        assert!(script("tcsh", "x").is_err());
-    }
-
-    #[test]
     fn the_context_of_the_line_counts() {
-        let of = |line: &str| global(line.split(' ')).context;
+        let of = |line: &str| selection(line.split(' ')).name;
         assert_eq!(of("-- clusterctl --context a service ps").as_deref(), Some("a"));
         assert_eq!(of("-- clusterctl service ps --context=b x").as_deref(), Some("b"));
         assert_eq!(of("-- clusterctl service ps"), None);

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use base64::Engine as _;
+use cluster_client::Error;
 use cluster_pb::control::v1::Credentials;
 use serde::Deserialize;
-
-use crate::error::Error;
 
 /// Docker Hub's name in the file.
 const HUB: &str = "https://index.docker.io/v1/";

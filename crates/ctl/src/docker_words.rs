@@ -7,13 +7,12 @@
 mod machines;
 mod table;
 
+use clap::Command;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Command, CommandFactory};
+use cluster_input::quote::{one_line, shortened};
 
 use self::table::{Flag, Ours};
-use crate::cli::Cli;
-use crate::text::{one_line, shortened};
 
 /// A line says at most so many things in Docker's words; also what ends a circle in the table.
 pub const TRANSLATIONS_MAX: usize = 16;
@@ -26,10 +25,10 @@ struct Named<'a> {
 }
 
 /// The line in our words, if there are any for it.
-pub fn ours(line: &[String], error: &clap::Error) -> Option<Vec<String>> {
+pub fn ours(root: &Command, line: &[String], error: &clap::Error) -> Option<Vec<String>> {
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            let named = named(line);
+            let named = named(root, line);
             if named.words.first().is_some_and(|(_, word)| *word == "help") {
                 return Some(help_of(line, named.words[0].0));
             }
@@ -38,7 +37,9 @@ pub fn ours(line: &[String], error: &clap::Error) -> Option<Vec<String>> {
                 _ => None,
             }
         }
-        ErrorKind::UnknownArgument => flag_in_ours(line, text(error, ContextKind::InvalidArg)?),
+        ErrorKind::UnknownArgument => {
+            flag_in_ours(root, line, text(error, ContextKind::InvalidArg)?)
+        }
         ErrorKind::TooManyValues => {
             let flag = text(error, ContextKind::InvalidArg)?;
             let value = text(error, ContextKind::InvalidValue)?;
@@ -49,8 +50,8 @@ pub fn ours(line: &[String], error: &clap::Error) -> Option<Vec<String>> {
 }
 
 /// Replaces clap's guess by what is known of the word, and drops a guess that means the opposite.
-pub fn advise(line: &[String], error: &mut clap::Error) {
-    let named = named(line);
+pub fn advise(root: &Command, line: &[String], error: &mut clap::Error) {
+    let named = named(root, line);
     let advice = match error.kind() {
         ErrorKind::InvalidSubcommand => {
             drop_guess(error, ContextKind::SuggestedSubcommand, ContextKind::InvalidSubcommand);
@@ -58,7 +59,7 @@ pub fn advise(line: &[String], error: &mut clap::Error) {
         }
         ErrorKind::UnknownArgument => {
             let dropped = drop_guess(error, ContextKind::SuggestedArg, ContextKind::InvalidArg);
-            let mut root = Cli::command();
+            let mut root = root.clone();
             root.build();
             let path = &named.path()[..named.known];
             let command = path.iter().fold(&mut root, |command, word| {
@@ -102,13 +103,12 @@ impl<'a> Named<'a> {
 }
 
 /// The commands that a line names, and up to two words more when it goes on with an unknown one.
-fn named(line: &[String]) -> Named<'_> {
-    let root = Cli::command();
+fn named<'a>(root: &Command, line: &'a [String]) -> Named<'a> {
     let takes_value = |word: &str| {
         root.get_arguments()
             .any(|arg| arg.get_action().takes_values() && word.strip_prefix("--") == arg.get_long())
     };
-    let mut command = Some(&root);
+    let mut command = Some(root);
     let mut named = Named { words: Vec::new(), known: 0 };
     let mut words = line.iter().map(String::as_str).enumerate().skip(1);
     while let Some((place, word)) = words.next() {
@@ -159,7 +159,7 @@ fn renamed(line: &[String], places: &[(usize, &str)], words: &str) -> Vec<String
         .collect()
 }
 
-fn flag_in_ours(line: &[String], typed: &str) -> Option<Vec<String>> {
+fn flag_in_ours(root: &Command, line: &[String], typed: &str) -> Option<Vec<String>> {
     // Clap takes `-d=true` for three flags.
     if typed == "-=" {
         let is_switch = |word: &str| word.starts_with('-') && word.as_bytes().get(2) == Some(&b'=');
@@ -169,7 +169,7 @@ fn flag_in_ours(line: &[String], typed: &str) -> Option<Vec<String>> {
     let mut line = line.to_vec();
     let with_value = format!("{typed}=");
     let place = line.iter().position(|word| word == typed || word.starts_with(&with_value))?;
-    let before = named(&line);
+    let before = named(root, &line);
     let path = before.path()[..before.known].join(" ");
     match table::flag(&path, typed)? {
         Flag::Called(name) => {
@@ -181,7 +181,7 @@ fn flag_in_ours(line: &[String], typed: &str) -> Option<Vec<String>> {
         }
         Flag::Command(words) => {
             line.remove(place);
-            let named = named(&line);
+            let named = named(root, &line);
             return Some(renamed(&line, &named.words[..named.known], words));
         }
         Flag::Says(_) => return None,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::error::Error;
+use cluster_client::Error;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {

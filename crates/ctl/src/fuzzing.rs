@@ -1,11 +1,12 @@
 //! What fuzz targets call of this program: every parser of a single flag, and the whole command
 //! line. The module exists under the feature `fuzzing` alone.
 
-use crate::cli::Cli;
-use crate::values::{
+use cluster_compose::values::{
     amount, constraint, container, duration, environment, label, moment, mount, placement, port,
     probe, schedule, template, words,
 };
+
+use crate::cli::Cli;
 use crate::{filter, output};
 
 /// Longest complaint about one value. Users' text in it is cut.

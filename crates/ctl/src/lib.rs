@@ -1,51 +1,39 @@
-//! `clusterctl`: what people and scripts use to talk to a cluster.
+//! `clusterctl`: the command line of a cluster, for people and scripts.
 //!
-//! *Flow.* Arguments become a request ([`values`] parses single flags, `commands/<noun>/<verb>`
-//! builds the request), [`client`] sends it to whichever manager answers, [`view`] shapes the
-//! answer, [`output`] prints it. Data goes to stdout, talk to stderr.
+//! *Flow.* Arguments become a request: `cluster_compose::values` and `flags` parse single flags, and
+//! `commands/<noun>/<verb>` builds the request. [`cluster_client`] sends it to a manager and shapes the response into
+//! views, which `output` prints. Data goes to stdout, messages to stderr.
 //!
-//! What never lives here: rules of the cluster. A spec is checked here too, so that what is wrong
-//! can be told with the flag's name, but with the model's rules, and the managers check it again. `clusterctl lab` is a shell over `cluster-lab`.
+//! What never lives here: rules of the cluster. A spec is checked here too, so that errors can name the flag, but with
+//! the model's rules, and the managers check it again. `clusterctl lab` is a shell over `cluster-lab`.
 
 mod cli;
-mod client;
-mod clock;
 mod commands;
 pub mod completion;
-mod contexts;
 mod docker_config;
 mod docker_words;
-mod error;
 mod filter;
+mod flags;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod invocation;
 mod machines;
 mod output;
 mod progress;
 mod signals;
-mod stack;
 mod template;
 #[cfg(test)]
 mod testing;
 mod text;
-mod values;
-mod view;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-pub use crate::cli::Cli;
-use crate::clock::Clock;
-pub use crate::error::{Error, Exit};
-use crate::output::Printer;
+use cluster_client::Clock;
 
-/// What a command gets beside its own arguments.
-pub(crate) struct Invocation {
-    pub printer: Printer,
-    pub global: cli::Global,
-    /// As the last answer told it.
-    pub clock: Clock,
-}
+pub use crate::cli::Cli;
+use crate::invocation::Invocation;
+use crate::output::Printer;
 
 /// The whole program.
 pub fn main() -> ExitCode {

@@ -3,15 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use cluster_client::view::NodeView;
+use cluster_client::{Client, Error};
+use cluster_compose::values::constraint::ON_MANAGERS;
 use cluster_pb::types::v1 as pb;
-
-use crate::client::Client;
-use crate::commands::node::ls::all;
-use crate::error::Error;
-use crate::view::NodeView;
-
-/// As the managers write it.
-pub const ON_MANAGERS: &str = "node.role==manager";
 
 /// Addresses of the nodes that run tasks.
 #[derive(Debug, Default)]
@@ -58,7 +53,7 @@ pub async fn settle_roles(spec: &mut pb::ServiceSpec, client: &mut Client) -> Re
     let Some(place) = task.constraints.iter().position(|one| one == ON_MANAGERS) else {
         return Ok(());
     };
-    let machines = Machines::of(all(client, false).await?);
+    let machines = Machines::of(client.all_nodes(false).await?);
     let constraints = machines.with_role(true).ok_or_else(|| {
         let message = format!("{ON_MANAGERS}: no manager's machine has a worker, which runs tasks");
         Error::usage(message).hint(

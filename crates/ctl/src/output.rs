@@ -11,15 +11,15 @@ use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 
 use clap::ValueEnum;
+use cluster_client::{Error, Exit};
+use cluster_input::quote::{one_line, shortened};
 use serde::Serialize;
 use terminal_size::{Height, Width, terminal_size_of};
 
 #[cfg(feature = "fuzzing")]
 pub use self::shape::shape;
-pub use self::shape::{Choice, Focus, capital};
+pub use self::shape::{Choice, Focus};
 pub use self::table::{Table, pairs};
-use crate::error::{Error, Exit};
-use crate::text::{one_line, shortened};
 
 /// What lists and inspections look like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -38,7 +38,7 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 const EXHAUSTED: &str = "restart policy allows no further attempt";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ProgressVerdict {
     /// Look again when something comes, or at this moment.
     Waiting {
         until: Option<Instant>,
@@ -264,13 +264,15 @@ impl Tracker {
         matches!(self.mode, Mode::ReplicatedJob | Mode::GlobalJob)
     }
 
-    pub fn verdict(&self, now: Instant) -> Verdict {
+    pub fn verdict(&self, now: Instant) -> ProgressVerdict {
         if !self.seen {
             let until = self.began + self.limits.patience;
             if now < until {
-                return Verdict::Waiting { until: Some(until) };
+                return ProgressVerdict::Waiting { until: Some(until) };
             }
-            return Verdict::Stuck { reason: "no manager has applied the change yet".to_owned() };
+            return ProgressVerdict::Stuck {
+                reason: "no manager has applied the change yet".to_owned(),
+            };
         }
         if self.is_job() {
             return self.job_verdict(now);
@@ -290,16 +292,16 @@ impl Tracker {
         self.patience(now)
     }
 
-    fn job_verdict(&self, now: Instant) -> Verdict {
+    fn job_verdict(&self, now: Instant) -> ProgressVerdict {
         let mut failures = self.slots.values().rev().map(|slot| slot.last_failure.as_str());
         let last = failures.find(|failure| !failure.is_empty()).map(|last| format!(": {last}"));
         match self.outcome.as_str() {
-            "succeeded" => Verdict::Converged,
+            "succeeded" => ProgressVerdict::Converged,
             "failed" => {
                 let reason = format!("the job failed{}", last.unwrap_or_default());
-                Verdict::Failing { reason, ways_on: None }
+                ProgressVerdict::Failing { reason, ways_on: None }
             }
-            "timed-out" => Verdict::Failing {
+            "timed-out" => ProgressVerdict::Failing {
                 reason: "the job ran longer than --max-run-duration allows".to_owned(),
                 ways_on: None,
             },
@@ -311,15 +313,15 @@ impl Tracker {
         }
     }
 
-    fn settled(&self, since: Instant, now: Instant) -> Verdict {
+    fn settled(&self, since: Instant, now: Instant) -> ProgressVerdict {
         if self.moving.is_active() {
             // Watched for the policy's monitor time; the managers end that.
-            return Verdict::Waiting { until: None };
+            return ProgressVerdict::Waiting { until: None };
         }
         let settle = self.settle();
         match now >= since + settle {
-            true => Verdict::Converged,
-            false => Verdict::Waiting { until: Some(since + settle) },
+            true => ProgressVerdict::Converged,
+            false => ProgressVerdict::Waiting { until: Some(since + settle) },
         }
     }
 
@@ -347,7 +349,7 @@ impl Tracker {
         }
     }
 
-    fn failing(&self) -> Option<Verdict> {
+    fn failing(&self) -> Option<ProgressVerdict> {
         let is_spent = |slot: &Slot| slot.exhausted && !self.has_ended(slot);
         let spent = self.slots.iter().find(|(_, slot)| is_spent(slot));
         let (number, slot) = spent
@@ -359,13 +361,13 @@ impl Tracker {
             (None, false) => format!("slot {number} failed {times} times, last: {last}"),
         };
         Some(match slot.ended_well {
-            true => Verdict::Ending { reason },
-            false => Verdict::Failing { reason, ways_on: None },
+            true => ProgressVerdict::Ending { reason },
+            false => ProgressVerdict::Failing { reason, ways_on: None },
         })
     }
 
     /// The slot that stands still for longest decides.
-    fn patience(&self, now: Instant) -> Verdict {
+    fn patience(&self, now: Instant) -> ProgressVerdict {
         // Some waits are asked for: a turn in an update or among a job's tasks, a back-off, a job's
         // own time.
         let asked_for = |slot: &Slot| match (self.is_job(), self.moving.is_active()) {
@@ -391,14 +393,14 @@ impl Tracker {
                 (still(slot), stuck(*number, slot))
             }
             None if self.is_job() || self.moving.is_active() => {
-                return Verdict::Waiting { until: None };
+                return ProgressVerdict::Waiting { until: None };
             }
             None => (self.moved, draw::overall(&self.picture())),
         };
         if now >= since + patience {
-            return Verdict::Stuck { reason };
+            return ProgressVerdict::Stuck { reason };
         }
-        Verdict::Waiting { until: Some(since + patience) }
+        ProgressVerdict::Waiting { until: Some(since + patience) }
     }
 
     /// What people see while they wait.

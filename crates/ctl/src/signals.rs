@@ -4,9 +4,8 @@
 use std::fs;
 use std::task::{Context, Poll};
 
+use cluster_client::Error;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-
-use crate::error::Error;
 
 /// What ends programs that can still do something about it.
 const POLITE: [SignalKind; 3] =

@@ -3,6 +3,7 @@
 //!
 //! What is missing is refused when the line is parsed: variables, brackets, `with`, `define`, `printf`.
 
+pub mod docker;
 mod functions;
 mod render;
 

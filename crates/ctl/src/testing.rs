@@ -6,9 +6,9 @@ use std::cell::RefCell;
 use std::io::{self, Write};
 use std::process::Command;
 use std::rc::Rc;
-use std::time::Duration;
 
-use cluster_identity::{Ca, Context, Identity, Role, Subject, now_unix};
+use cluster_client::Context;
+pub use cluster_client::testing::{ca, context, member};
 
 use self::fake::{FakeManager, Script};
 use crate::Cli;
@@ -40,21 +40,6 @@ impl Write for Captured {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// The CA of a cluster.
-pub fn ca(cluster_id: &str) -> Ca {
-    Ca::create(cluster_id, now_unix()).unwrap()
-}
-
-pub fn member(ca: &Ca, role: Role, node_id: &str) -> Identity {
-    let subject = Subject { role, node_id: node_id.into(), cluster_id: ca.cluster_id().into() };
-    ca.issue(&subject, now_unix(), Duration::from_secs(3600)).unwrap()
-}
-
-/// An admin's context.
-pub fn context(ca: &Ca, name: &str, managers: Vec<String>) -> Context {
-    Context::new(name, managers, &member(ca, Role::Admin, "admin1")).unwrap()
 }
 
 /// What a whole command line did.

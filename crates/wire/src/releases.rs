@@ -6,7 +6,7 @@ use tonic::metadata::MetadataMap;
 use crate::contacts;
 
 /// What managers of this release understand. A release whose requests can say something new raises it, and tells in
-/// `ctl/src/client/older.rs` which do. Up to 3 it is what workers understand of specs; 4: a new service that replaces
+/// `client/src/client/older.rs` which do. Up to 3 it is what workers understand of specs; 4: a new service that replaces
 /// one.
 pub const UNDERSTANDS: u32 = REPLACES_SERVICES;
 /// From this one on managers replace a service in one step.

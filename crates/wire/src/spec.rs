@@ -13,7 +13,7 @@ mod policy;
 pub(crate) mod ports;
 mod volume;
 
-pub use options::{file_kind_from_pb, from_pb as container_options_from_pb};
+pub use options::{file_kind_from_pb, file_kind_to_pb, from_pb as container_options_from_pb};
 pub use policy::{strategy_from_str, strategy_to_str};
 pub use ports::from_pb as port_from_pb;
 pub use volume::{from_pb as volume_spec_from_pb, to_pb as volume_spec_to_pb};

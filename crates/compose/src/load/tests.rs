@@ -279,7 +279,7 @@ fn what_a_variable_holds_is_printed_as_text() {
 #[test]
 fn unset_variables_are_told_once() {
     let loaded = loaded(&["services:\n  a: {image: 'x:$V', user: $V}\n"], &[]).unwrap();
-    let place = Place { file: "1.yaml".into(), line: 2 };
+    let place = SourcePlace { file: "1.yaml".into(), line: 2 };
     assert_eq!(loaded.unset, [Unset { name: "V".into(), place, dollar: Unset::DOUBLED }]);
 }
 

@@ -10,9 +10,9 @@ mod unlock_key;
 mod update;
 
 use clap::Subcommand;
+use cluster_client::Error;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

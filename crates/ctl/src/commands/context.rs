@@ -1,6 +1,7 @@
 //! `context ls|use|show|import|renew|rm`, and `create|revoke|users` for those of others
 
 mod create;
+pub mod expiry;
 mod import;
 mod ls;
 pub(super) mod renew;
@@ -11,9 +12,9 @@ mod show;
 mod users;
 
 use clap::Subcommand;
+use cluster_client::Error;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

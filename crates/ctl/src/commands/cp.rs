@@ -9,14 +9,14 @@ use std::fs;
 use std::io::IsTerminal as _;
 use std::path::Path;
 
+use cluster_client::Error;
 use cluster_copy::Kind;
 use cluster_pb::control::v1::copy_files::Action;
 use cluster_pb::control::v1::{PackFiles, UnpackFiles};
 
 use self::files::{Ends, Remote};
-use self::place::{Place, Target, named, names_content, names_folder, target};
-use crate::Invocation;
-use crate::error::Error;
+use self::place::{CopyPlace, Target, named, names_content, names_folder, target};
+use crate::invocation::Invocation;
 
 const OPEN: [&str; 4] = ["/dev/std", "/dev/fd/", "/proc/self/fd/", "/proc/thread-self/fd/"];
 
@@ -31,11 +31,11 @@ const OPEN: [&str; 4] = ["/dev/std", "/dev/fd/", "/proc/self/fd/", "/proc/thread
 pub struct Args {
     /// Source; TASK as for `clusterctl exec`
     #[arg(value_name = "FROM")]
-    from: Place,
+    from: CopyPlace,
 
     /// Destination
     #[arg(value_name = "TO")]
-    to: Place,
+    to: CopyPlace,
 
     /// Keep numeric user and group ids; otherwise files in a container belong to root, and local
     /// files to you
@@ -53,13 +53,13 @@ pub struct Args {
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let said = match (&args.from, &args.to) {
-        (Place::Task { task, path }, to) if !matches!(to, Place::Task { .. }) => {
+        (CopyPlace::Task { task, path }, to) if !matches!(to, CopyPlace::Task { .. }) => {
             out(args, &mut Remote::new(invocation.client()?, task), path, to).await
         }
-        (from, Place::Task { task, path }) if !matches!(from, Place::Task { .. }) => {
+        (from, CopyPlace::Task { task, path }) if !matches!(from, CopyPlace::Task { .. }) => {
             into(args, &mut Remote::new(invocation.client()?, task), from, path).await
         }
-        (Place::Task { .. }, _) => Err(Error::usage("both are in tasks")
+        (CopyPlace::Task { .. }, _) => Err(Error::usage("both are in tasks")
             .hint("copy through a pipe: clusterctl cp ONE:PATH - | clusterctl cp - OTHER:FOLDER")),
         _ => {
             Err(Error::usage("neither is in a task")
@@ -72,11 +72,16 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     Ok(())
 }
 
-async fn out(args: &Args, remote: &mut Remote, path: &str, to: &Place) -> Result<String, Error> {
+async fn out(
+    args: &Args,
+    remote: &mut Remote,
+    path: &str,
+    to: &CopyPlace,
+) -> Result<String, Error> {
     let pack = |name: String| {
         Action::Pack(PackFiles { path: path.to_owned(), name, follow: args.follow_link })
     };
-    let Place::Here(to) = to else {
+    let CopyPlace::Here(to) = to else {
         if std::io::stdout().is_terminal() {
             return Err(
                 Error::usage("standard output is a terminal").hint("pipe the archive to tar x")
@@ -96,9 +101,14 @@ async fn out(args: &Args, remote: &mut Remote, path: &str, to: &Place) -> Result
     remote.copy(pack(name), Ends::unpacked(folder.into(), args.archive)?).await
 }
 
-async fn into(args: &Args, remote: &mut Remote, from: &Place, path: &str) -> Result<String, Error> {
+async fn into(
+    args: &Args,
+    remote: &mut Remote,
+    from: &CopyPlace,
+    path: &str,
+) -> Result<String, Error> {
     let unpack = |folder: String| Action::Unpack(UnpackFiles { folder, owners: args.archive });
-    let Place::Here(from) = from else {
+    let CopyPlace::Here(from) = from else {
         if std::io::stdin().is_terminal() {
             return Err(
                 Error::usage("standard input is a terminal").hint("pipe an archive of tar c here")

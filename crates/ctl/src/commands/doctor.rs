@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
+use cluster_client::Error;
 use cluster_identity::{CaDigest, JoinToken};
 use cluster_setup::preflight::{
     Finding, Level, Options, Role as Checked, Subnet, examine, text, worst,
 };
 use serde::Serialize;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::Format;
 
 /// Nothing fails, but not all of it will work.
@@ -65,7 +65,7 @@ enum Role {
 }
 
 #[derive(Serialize)]
-struct View {
+struct DoctorView {
     level: Level,
     findings: Vec<Finding>,
 }
@@ -93,7 +93,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error>
     }
     let level = worst(&findings);
     match args.output {
-        Format::Json => invocation.printer.json(&View { level, findings })?,
+        Format::Json => invocation.printer.json(&DoctorView { level, findings })?,
         Format::Table => invocation.printer.raw(text(&findings).as_bytes())?,
     }
     Ok(match level {

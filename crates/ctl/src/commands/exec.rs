@@ -7,13 +7,13 @@ mod terminal;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
+use cluster_client::Error;
 use cluster_pb::control::v1::{ExecStart, TerminalSize, Toolbox};
 
 use self::streams::Streams;
-use crate::Invocation;
 use crate::commands::service::doubts;
-use crate::error::Error;
-use crate::values::environment;
+use crate::flags;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -106,7 +106,7 @@ fn start(args: &Args, doubts: &mut Vec<String>) -> Result<ExecStart, Error> {
     let terminal = terminal(args.interactive, args.tty)?;
     let own = |key: &str| std::env::var(key).ok();
     // What is said on the command line comes after it, and wins.
-    let mut env = environment::collect(&args.env_file, &[], own, doubts)?;
+    let mut env = flags::environment(&args.env_file, &[], own, doubts)?;
     for entry in &args.env {
         match entry.split_once('=') {
             Some(("", _)) => {

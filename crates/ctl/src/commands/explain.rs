@@ -1,17 +1,17 @@
 //! `explain SERVICE|TASK|STACK`: why tasks are where they are, or nowhere, and what led to it.
 
+use cluster_client::view::{ExplainView, SlotView, TaskView};
+use cluster_client::{Client, Error};
+use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{ExplainRequest, ExplainResponse};
 use cluster_wire::Code;
 
-use crate::Invocation;
-use crate::client::Client;
 use crate::commands::service::images::{advice, lacks_image};
-use crate::commands::service::ls::{all, replicas};
+use crate::commands::service::ls::replicas;
 use crate::commands::stack::{is_complete, stack_of};
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::Format;
-use crate::text::{ago, one_line};
-use crate::view::{ExplainView, SlotView, TaskView};
+use crate::text::ago;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -71,15 +71,15 @@ fn print(lines: Vec<String>, invocation: &mut Invocation) -> Result<(), Error> {
 }
 
 /// A service of a stack, and whether it is as it should be.
-struct Member {
+struct ServiceState {
     view: ExplainView,
     state: String,
     is_complete: bool,
 }
 
-async fn of_stack(args: &Args, client: &mut Client) -> Result<Vec<Member>, Error> {
+async fn of_stack(args: &Args, client: &mut Client) -> Result<Vec<ServiceState>, Error> {
     let mut members = Vec::new();
-    for service in all(client, args.stale).await? {
+    for service in client.all_services(args.stale).await? {
         if stack_of(&service) != Some(&args.object) {
             continue;
         }
@@ -88,13 +88,17 @@ async fn of_stack(args: &Args, client: &mut Client) -> Result<Vec<Member>, Error
         let view = with_images(answer, client).await.into();
         let is_complete = is_complete(&service);
         let state = replicas(&service.into(), client.clock().now_ms());
-        members.push(Member { view, state, is_complete });
+        members.push(ServiceState { view, state, is_complete });
     }
     Ok(members)
 }
 
 /// A line for each service, and all about those that are not as they should be.
-fn show_stack(args: &Args, members: &[Member], invocation: &mut Invocation) -> Result<(), Error> {
+fn show_stack(
+    args: &Args,
+    members: &[ServiceState],
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
     if args.output == Format::Json {
         let views: Vec<&ExplainView> = members.iter().map(|member| &member.view).collect();
         return invocation.printer.json(&views);

@@ -6,12 +6,11 @@ mod rm;
 pub mod source;
 
 use clap::Subcommand;
+use cluster_client::Error;
 use cluster_pb::control::v1::NodeImages;
 use cluster_pb::types::v1::Node;
 
-use crate::Invocation;
-use crate::commands::node::ls::all;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
@@ -44,7 +43,7 @@ async fn tell_left_out(invocation: &mut Invocation, only: Option<&str>) {
     }
     // What was asked for is done; this only explains it.
     let Ok(mut client) = invocation.client() else { return };
-    let Ok(nodes) = all(&mut client, false).await else { return };
+    let Ok(nodes) = client.all_nodes(false).await else { return };
     let is_away = |node: &&Node| node.role == "worker" && node.state != "ready";
     let away: Vec<&str> = nodes.iter().filter(is_away).map(|node| node.name.as_str()).collect();
     let (named, more) = away.split_at(away.len().min(NAMED));

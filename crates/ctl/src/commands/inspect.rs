@@ -1,13 +1,13 @@
 //! `inspect OBJECT`: a service or a node, whichever has the name.
 
 use clap::ValueEnum;
+use cluster_client::Error;
+use cluster_input::quote::one_line;
 use cluster_wire::Code;
 
 use super::{node, service};
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Focus, Show};
-use crate::text::one_line;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

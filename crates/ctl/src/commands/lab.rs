@@ -17,11 +17,11 @@ mod which;
 use std::path::Path;
 
 use clap::Subcommand;
+use cluster_client::{Error, Exit};
 use cluster_lab::Lab;
 
 use self::which::Which;
-use crate::Invocation;
-use crate::error::{Error, Exit};
+use crate::invocation::Invocation;
 
 /// What a lab is called unless told otherwise.
 const DEFAULT_NAME: &str = "lab";

@@ -4,11 +4,10 @@ mod ls;
 mod steer;
 
 use clap::Subcommand;
-
-use crate::Invocation;
-use crate::error::Error;
-
+use cluster_client::Error;
 pub use ls::heard;
+
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

@@ -8,14 +8,13 @@ mod ls;
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
+use cluster_client::Error;
 use cluster_pb::control::v1::{
     ListNetworksRequest, Network, RemoveNetworkRequest, UpdateNetworkRequest,
 };
 use serde::Serialize;
 
-use super::for_each;
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

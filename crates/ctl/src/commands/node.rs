@@ -9,10 +9,10 @@ mod undrain;
 mod update;
 
 use clap::Subcommand;
+use cluster_client::Error;
 
 pub use self::inspect::{Args as Inspect, run as inspect};
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

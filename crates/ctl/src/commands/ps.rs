@@ -1,9 +1,10 @@
 //! `ps`: Docker's list of what runs, of the whole cluster.
 
-use crate::Invocation;
-use crate::commands::service::{TaskList, in_order, is_wanted, tasks};
-use crate::error::Error;
-use crate::view::TaskView;
+use cluster_client::Error;
+use cluster_client::view::TaskView;
+
+use crate::commands::service::{TaskList, in_order, is_wanted};
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -16,7 +17,7 @@ pub struct Args {
 }
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let tasks = tasks(&mut invocation.client()?, "", "", args.list.show.stale).await?;
+    let tasks = invocation.client()?.all_tasks("", "", args.list.show.stale).await?;
     let rows: Vec<TaskView> = in_order(tasks).filter(|row| args.all || is_wanted(row)).collect();
     args.list.print(rows, invocation)
 }

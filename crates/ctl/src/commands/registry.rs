@@ -4,11 +4,11 @@ mod login;
 mod ls;
 
 use clap::Subcommand;
+use cluster_client::Error;
 use cluster_pb::control::v1::SetLoginRequest;
 
-use crate::Invocation;
 use crate::docker_config::registry_name;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

@@ -4,6 +4,10 @@
 
 use std::path::PathBuf;
 
+use cluster_client::{Client, Error, Exit};
+use cluster_compose::stack::LABEL;
+use cluster_compose::values::mount::mount;
+use cluster_compose::values::words::{Words, words};
 use cluster_model::spec::ATTENDED_LABEL;
 use cluster_pb::control::v1::{
     CreateServiceRequest, ExecStart, RemoveServiceRequest, WatchServiceRequest,
@@ -17,14 +21,9 @@ use super::exec;
 use super::service::create::name_for;
 use super::service::registry::{RegistryArgs, warn};
 use super::service::{converge, doubts, logs};
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::{Error, Exit};
+use crate::flags;
+use crate::invocation::Invocation;
 use crate::output::Printer;
-use crate::stack::LABEL;
-use crate::values::environment;
-use crate::values::mount::mount;
-use crate::values::words::{Words, words};
 
 /// So often in a row a manager may break a watch off.
 const BREAKS_MAX: u32 = 60;
@@ -195,7 +194,7 @@ fn build(
     let mut task = like.task.unwrap_or_default();
     let mut container = task.container.take().unwrap_or_default();
     let own = |key: &str| std::env::var(key).ok();
-    let env = environment::collect(&args.env_file, &args.env, own, doubts)?;
+    let env = flags::environment(&args.env_file, &args.env, own, doubts)?;
     let key = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
     container.env.retain(|entry| !env.iter().any(|new| key(new) == key(entry)));
     container.env.extend(env);
@@ -329,7 +328,8 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::cli::Cli;
+    use crate::commands::Command;
 
     fn built(words: &[&str], like: pb::ServiceSpec) -> pb::ServiceSpec {
         let line = ["clusterctl", "run"].iter().chain(words);

@@ -24,13 +24,13 @@ mod update;
 mod version;
 
 use clap::Subcommand;
+use cluster_client::Error;
 
 pub use self::dry_run::{DryRun, show as show_forecast};
 pub use self::inspect::{Args as Inspect, run as inspect};
-pub use self::ps::{TaskList, in_order, is_wanted, tasks};
+pub use self::ps::{TaskList, in_order, is_wanted};
 pub use self::settings::placement::Strategy;
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

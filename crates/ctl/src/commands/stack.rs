@@ -14,12 +14,11 @@ mod rm;
 mod show;
 
 use clap::Subcommand;
+use cluster_client::Error;
 
 pub use self::present::stack_of;
 pub use self::show::is_complete;
-
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

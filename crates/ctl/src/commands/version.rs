@@ -1,10 +1,10 @@
 //! `version`: of this program and of the managers.
 
+use cluster_client::Error;
 use cluster_pb::control::v1::GetClusterRequest;
 use serde_json::json;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Focus, Format, pairs};
 
 #[derive(Debug, clap::Args)]

@@ -6,16 +6,15 @@ mod moving;
 mod show;
 
 use clap::Subcommand;
+use cluster_client::Error;
+use cluster_compose::values::amount::bytes;
+use cluster_compose::values::label::{Label, label};
 use cluster_pb::control::v1::{
     ListVolumesRequest, RemoveVolumeRequest, ResetVolumeRequest, UpdateVolumeRequest, Volume,
 };
 use cluster_pb::types::v1 as types;
 
-use super::for_each;
-use crate::Invocation;
-use crate::error::Error;
-use crate::values::amount::bytes;
-use crate::values::label::{Label, label};
+use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

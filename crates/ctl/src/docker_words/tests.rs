@@ -7,8 +7,7 @@ use clap::CommandFactory;
 use cluster_wire::Code;
 use cluster_wire::error::LISTS;
 
-use self::lines::{LINES, Wanted};
-
+use self::lines::{ExpectedReply, LINES};
 use super::table::{COMMANDS, FLAGS, Flag, Ours};
 use crate::cli::Cli;
 
@@ -27,9 +26,9 @@ fn commands_of_docker_work_or_lead_to_ours() {
             _ => None,
         };
         let is_right = match (wanted, &said) {
-            (Wanted::Works, said) => said.is_none(),
-            (Wanted::Names(ours), Some(said)) => said.contains(ours),
-            (Wanted::NotYet, Some(said)) => said.contains("not yet"),
+            (ExpectedReply::Works, said) => said.is_none(),
+            (ExpectedReply::Names(ours), Some(said)) => said.contains(ours),
+            (ExpectedReply::NotYet, Some(said)) => said.contains("not yet"),
             (_, None) => false,
         };
         if !is_right {

@@ -1,12 +1,13 @@
 //! `--format`: lists and objects as Docker's templates make them.
 
+use cluster_client::Error;
+use cluster_input::quote::{one_line, shortened};
 use serde_json::{Map, Value};
 
 use super::{Printer, Table};
-use crate::error::Error;
 use crate::filter::{Filter, filter};
 use crate::template::Template;
-use crate::text::{one_line, shortened};
+use crate::text::capital;
 
 /// What `--format` asks for.
 #[derive(Clone, Debug)]
@@ -133,13 +134,6 @@ pub fn field_of(title: &str) -> String {
     }
     let words = title.split(' ').map(capital);
     words.collect()
-}
-
-/// As Docker writes states: `Running`.
-pub fn capital(text: &str) -> String {
-    let lower = text.to_lowercase();
-    let mut chars = lower.chars();
-    chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
 }
 
 #[cfg(test)]

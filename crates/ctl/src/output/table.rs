@@ -5,10 +5,10 @@
 
 use std::fmt;
 
+use cluster_input::quote::one_line;
 use serde_json::{Map, Value};
 
 use super::shape::field_of;
-use crate::text::one_line;
 
 const GAP: usize = 3;
 const NARROW_GAP: usize = 2;

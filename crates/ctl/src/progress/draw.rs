@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use cluster_input::quote::one_line;
+
 use super::slot::joined;
 use super::{Line, Picture};
-use crate::text::one_line;
 
 /// Slots shown one by one; more are counted by state.
 const SLOTS_SHOWN: u32 = 20;

@@ -2,7 +2,7 @@
 
 use cluster_pb::types::v1 as pb;
 
-use super::Verdict;
+use super::ProgressVerdict;
 
 /// The service before the change that is waited for.
 #[derive(Clone, Debug, Default)]
@@ -58,11 +58,11 @@ impl Moving {
     }
 
     /// How the wait ends because of the rollout, if it does.
-    pub fn verdict(&self) -> Option<Verdict> {
+    pub fn verdict(&self) -> Option<ProgressVerdict> {
         let rollout = self.now.as_ref()?;
         let pb::Rollout { kind, to, message, .. } = rollout;
         let reason = match (rollout.state.as_str(), &self.gave_up) {
-            ("awaiting-promotion", _) => return Some(Verdict::Awaiting),
+            ("awaiting-promotion", _) => return Some(ProgressVerdict::Awaiting),
             ("completed", Some(why)) => {
                 format!("the update failed and was rolled back to revision {to}: {why}")
             }
@@ -81,10 +81,12 @@ impl Moving {
                     "completed" => "the service is as it was before the change".to_owned(),
                     _ => self.ways_on(kind),
                 };
-                Verdict::Failing { reason, ways_on: Some(ways_on) }
+                ProgressVerdict::Failing { reason, ways_on: Some(ways_on) }
             }
             // It was so before, and the change asked for nothing else.
-            false => Verdict::StillPaused { reason: format!("{reason}; {}", self.ways_on(kind)) },
+            false => {
+                ProgressVerdict::StillPaused { reason: format!("{reason}; {}", self.ways_on(kind)) }
+            }
         })
     }
 

@@ -32,7 +32,7 @@ impl Scene {
         self.begin + Duration::from_millis(ms)
     }
 
-    fn see(&mut self, ms: u64, tasks: &[pb::Task]) -> Verdict {
+    fn see(&mut self, ms: u64, tasks: &[pb::Task]) -> ProgressVerdict {
         let now = self.at(ms);
         let old = |task: &&pb::Task| fills(task) && task.revision != self.service.revision;
         self.service.outdated = count(tasks.iter().filter(old));
@@ -58,8 +58,8 @@ fn failed(id: &str, code: i32) -> pb::Task {
     pb::Task { exit_code: Some(code), node_name: "w1".into(), ..task(id, 1, "shutdown", "failed") }
 }
 
-fn is_waiting(verdict: &Verdict) -> bool {
-    matches!(verdict, Verdict::Waiting { .. })
+fn is_waiting(verdict: &ProgressVerdict) -> bool {
+    matches!(verdict, ProgressVerdict::Waiting { .. })
 }
 
 #[test]
@@ -68,14 +68,14 @@ fn what_is_new_must_stay_up_and_what_ran_before_need_not() {
     let mut created = Scene::new(2, None);
     assert!(is_waiting(&created.see(0, &[run(1), run(2)])));
     assert!(is_waiting(&created.see(99, &[run(1), run(2)])));
-    assert_eq!(created.see(100, &[run(1), run(2)]), Verdict::Converged);
+    assert_eq!(created.see(100, &[run(1), run(2)]), ProgressVerdict::Converged);
     let mut smaller = Scene::new(1, Some(1));
     assert!(is_waiting(&smaller.see(0, &[run(1), run(2)])));
-    assert_eq!(smaller.see(10, &[run(1)]), Verdict::Converged);
+    assert_eq!(smaller.see(10, &[run(1)]), ProgressVerdict::Converged);
     let mut larger = Scene::new(2, Some(1));
     assert!(is_waiting(&larger.see(0, &[run(1)])));
     assert!(is_waiting(&larger.see(10, &[run(1), run(2)])));
-    assert_eq!(larger.see(110, &[run(1), run(2)]), Verdict::Converged);
+    assert_eq!(larger.see(110, &[run(1), run(2)]), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -87,8 +87,8 @@ fn two_replicas_run() {
     assert!(is_waiting(&scene.see(10, &starting)));
     assert_eq!(scene.tracker.picture().running, 1);
     let running = [task("a", 1, "running", "running"), task("b", 2, "running", "running")];
-    assert_eq!(scene.see(20, &running), Verdict::Waiting { until: Some(scene.at(120)) });
-    assert_eq!(scene.tracker.verdict(scene.at(120)), Verdict::Converged);
+    assert_eq!(scene.see(20, &running), ProgressVerdict::Waiting { until: Some(scene.at(120)) });
+    assert_eq!(scene.tracker.verdict(scene.at(120)), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_failure_makes_it_look_longer() {
     let mut scene = Scene::new(1, None);
     scene.see(0, &[failed("a", 1), task("b", 1, "running", "running")]);
     assert!(is_waiting(&scene.tracker.verdict(scene.at(900))));
-    assert_eq!(scene.tracker.verdict(scene.at(1_000)), Verdict::Converged);
+    assert_eq!(scene.tracker.verdict(scene.at(1_000)), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn what_keeps_failing_ends_with_the_last_error() {
     assert!(is_waiting(&scene.see(100, &[failed("a", 7), failed("b", 7)])));
     // History forgets the oldest; we do not.
     let third = [failed("b", 7), failed("c", 9), task("d", 1, "ready", "ready")];
-    let Verdict::Failing { reason, .. } = scene.see(1_000, &third) else { panic!() };
+    let ProgressVerdict::Failing { reason, .. } = scene.see(1_000, &third) else { panic!() };
     assert_eq!(reason, "slot 1 failed 3 times, last: exited with code 9 (on w1)");
 }
 
@@ -122,7 +122,7 @@ fn an_exhausted_policy_ends_at_once() {
     let mut scene = Scene::new(1, None);
     let mut last = failed("a", 3);
     last.reason = EXHAUSTED.into();
-    let Verdict::Failing { reason, .. } = scene.see(0, &[last]) else { panic!() };
+    let ProgressVerdict::Failing { reason, .. } = scene.see(0, &[last]) else { panic!() };
     assert!(reason.contains("exited with code 3") && reason.contains("policy"), "{reason}");
 }
 
@@ -138,9 +138,9 @@ fn what_may_end_is_good_when_it_has_ended_well() {
         scene.tracker.limits.may_end = may_end;
         scene.see(0, &[ended(code)])
     };
-    assert_eq!(verdict(true, 0), Verdict::Converged);
-    assert!(matches!(verdict(true, 1), Verdict::Failing { .. }));
-    assert!(matches!(verdict(false, 0), Verdict::Ending { .. }));
+    assert_eq!(verdict(true, 0), ProgressVerdict::Converged);
+    assert!(matches!(verdict(true, 1), ProgressVerdict::Failing { .. }));
+    assert!(matches!(verdict(false, 0), ProgressVerdict::Ending { .. }));
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_program_that_ends_well_again_and_again_is_no_service() {
     let reason = "slot 1 ended 3 times, last: exited with code 0 (on w1)".to_owned();
     assert_eq!(
         scene.see(0, &[ended("a"), ended("b"), ended("c")]),
-        Verdict::Ending { reason: reason.clone() }
+        ProgressVerdict::Ending { reason: reason.clone() }
     );
 }
 
@@ -177,9 +177,12 @@ fn a_port_that_only_the_image_names_ends_no_wait() {
         (verdict, draw::whole(&scene.tracker.picture(), usize::MAX).remove(1))
     };
     let (verdict, shown) = see(Mode::ReplicatedJob);
-    assert_eq!((verdict, shown.as_str()), (Verdict::Waiting { until: None }, "1/1: running"));
+    assert_eq!(
+        (verdict, shown.as_str()),
+        (ProgressVerdict::Waiting { until: None }, "1/1: running")
+    );
     let (verdict, shown) = see(Mode::Replicated);
-    let Verdict::Waiting { until: Some(until) } = verdict else { panic!("{verdict:?}") };
+    let ProgressVerdict::Waiting { until: Some(until) } = verdict else { panic!("{verdict:?}") };
     assert!(until > Instant::now() + Duration::from_secs(10) && shown.contains("not ready"));
 }
 
@@ -214,11 +217,13 @@ fn pending_for_too_long_ends_with_the_reason() {
     pending.message = "constraints refused 3 nodes".into();
     assert_eq!(
         scene.see(0, &[pending.clone()]),
-        Verdict::Waiting { until: Some(scene.at(60_000)) }
+        ProgressVerdict::Waiting { until: Some(scene.at(60_000)) }
     );
     pending.message = "constraints refused 2 nodes".into();
     scene.see(30_000, &[pending]);
-    let Verdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else { panic!() };
+    let ProgressVerdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else {
+        panic!()
+    };
     assert_eq!(reason, "slot 1: pending, constraints refused 2 nodes");
 }
 
@@ -230,14 +235,16 @@ fn preparing_may_take_long_while_it_moves() {
         pulling.message = format!("pulling {step}0%");
         assert!(is_waiting(&scene.see(step * 50_000, &[pulling.clone()])), "{step}");
     }
-    assert!(matches!(scene.tracker.verdict(scene.at(600_000)), Verdict::Stuck { .. }));
+    assert!(matches!(scene.tracker.verdict(scene.at(600_000)), ProgressVerdict::Stuck { .. }));
 }
 
 #[test]
 fn no_task_at_all_is_said_so() {
     let mut scene = Scene::new(1, None);
     scene.see(0, &[]);
-    let Verdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else { panic!() };
+    let ProgressVerdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else {
+        panic!()
+    };
     assert_eq!(reason, "slot 1: has no task yet");
 }
 
@@ -251,7 +258,7 @@ fn an_update_is_done_when_the_old_revision_is_gone() {
     let new = pb::Task { revision: 2, ..task("b", 1, "running", "running") };
     let stopped = task("a", 1, "shutdown", "shutdown");
     scene.see(10, &[new, stopped]);
-    assert_eq!(scene.tracker.verdict(scene.at(110)), Verdict::Converged);
+    assert_eq!(scene.tracker.verdict(scene.at(110)), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -259,14 +266,14 @@ fn scaling_forgives_failures_from_before() {
     let mut scene = Scene::new(1, Some(1));
     let old = [failed("a", 1), failed("b", 1), failed("c", 1), task("d", 1, "running", "running")];
     scene.see(0, &old);
-    assert_eq!(scene.tracker.verdict(scene.at(100)), Verdict::Converged);
+    assert_eq!(scene.tracker.verdict(scene.at(100)), ProgressVerdict::Converged);
 }
 
 #[test]
 fn scaling_down_waits_for_the_surplus_and_zero_is_a_number() {
     let mut scene = Scene::new(0, Some(1));
     assert!(is_waiting(&scene.see(0, &[task("a", 1, "running", "running")])));
-    assert_eq!(scene.see(10, &[task("a", 1, "remove", "running")]), Verdict::Converged);
+    assert_eq!(scene.see(10, &[task("a", 1, "remove", "running")]), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -323,7 +330,9 @@ fn slots_wait_their_turn_while_an_update_moves() {
     assert_eq!(scene.tracker.picture().lines[2].state, "outdated");
     assert!(is_waiting(&scene.see(50_000, &[new(1, "running"), old(2), old(3)])));
     assert!(is_waiting(&scene.see(100_000, &[new(1, "running"), new(2, "running"), old(3)])));
-    let Verdict::Stuck { reason } = scene.tracker.verdict(scene.at(160_000)) else { panic!() };
+    let ProgressVerdict::Stuck { reason } = scene.tracker.verdict(scene.at(160_000)) else {
+        panic!()
+    };
     assert_eq!(reason, "slot 3: still runs an older revision");
 }
 
@@ -331,7 +340,9 @@ fn slots_wait_their_turn_while_an_update_moves() {
 fn surplus_that_nobody_stops_ends_the_wait() {
     let mut scene = Scene::new(0, Some(1));
     scene.see(0, &[task("a", 1, "running", "running")]);
-    let Verdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else { panic!() };
+    let ProgressVerdict::Stuck { reason } = scene.tracker.verdict(scene.at(60_000)) else {
+        panic!()
+    };
     assert!(reason.contains("1 to be stopped"), "{reason}");
 }
 
@@ -346,7 +357,7 @@ fn of_very_large_services_the_counts_decide() {
     assert!(is_waiting(&scene.tracker.verdict(scene.at(1_000))));
     scene.service.running = SLOTS_MAX + 500;
     scene.see(2_000, &tasks);
-    assert_eq!(scene.tracker.verdict(scene.at(2_100)), Verdict::Converged);
+    assert_eq!(scene.tracker.verdict(scene.at(2_100)), ProgressVerdict::Converged);
 }
 
 fn rollout(kind: &str, state: &str) -> Option<pb::Rollout> {
@@ -362,7 +373,7 @@ fn while_an_update_moves_its_policy_decides_about_failures() {
     let four = [failed("a"), failed("b"), failed("c"), failed("d")];
     assert!(is_waiting(&scene.see(0, &four)));
     scene.service.rollout = rollout("update", "completed");
-    assert!(matches!(scene.see(100, &four), Verdict::Failing { .. }));
+    assert!(matches!(scene.see(100, &four), ProgressVerdict::Failing { .. }));
 }
 
 #[test]
@@ -377,7 +388,7 @@ fn an_updates_delay_is_no_standstill() {
     // But a task that cannot be placed is one.
     let pending = pb::Task { revision: 2, ..task("n2", 2, "running", "pending") };
     scene.see(600_000, &[new, pending]);
-    assert!(matches!(scene.tracker.verdict(scene.at(660_000)), Verdict::Stuck { .. }));
+    assert!(matches!(scene.tracker.verdict(scene.at(660_000)), ProgressVerdict::Stuck { .. }));
 }
 
 #[test]
@@ -387,9 +398,12 @@ fn all_running_is_not_the_end_of_a_watched_update() {
     scene.service.rollout = rollout("update", "running");
     let new = [pb::Task { revision: 2, ..task("n1", 1, "running", "running") }];
     scene.see(0, &new);
-    assert_eq!(scene.tracker.verdict(scene.at(1_000_000)), Verdict::Waiting { until: None });
+    assert_eq!(
+        scene.tracker.verdict(scene.at(1_000_000)),
+        ProgressVerdict::Waiting { until: None }
+    );
     scene.service.rollout = rollout("update", "completed");
-    assert_eq!(scene.see(1_000_001, &new), Verdict::Converged);
+    assert_eq!(scene.see(1_000_001, &new), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -399,10 +413,10 @@ fn a_task_that_gets_no_connections_is_not_there_yet() {
     warming.ready = false;
     assert!(is_waiting(&scene.see(0, &[warming.clone()])));
     assert_eq!(scene.tracker.picture().lines[0].state, "not ready");
-    assert!(matches!(scene.tracker.verdict(scene.at(60_000)), Verdict::Stuck { .. }));
+    assert!(matches!(scene.tracker.verdict(scene.at(60_000)), ProgressVerdict::Stuck { .. }));
     warming.ready = true;
     scene.see(60_000, &[warming]);
-    assert_eq!(scene.tracker.verdict(scene.at(60_100)), Verdict::Converged);
+    assert_eq!(scene.tracker.verdict(scene.at(60_100)), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -412,7 +426,7 @@ fn older_revisions_that_run_the_same_may_stay() {
     let now = scene.at(0);
     // The service counts none as outdated: only the placement changed.
     scene.tracker.observe(&scene.service, &[task("a", 1, "running", "running")], now);
-    assert_eq!(scene.tracker.verdict(scene.at(100)), Verdict::Converged);
+    assert_eq!(scene.tracker.verdict(scene.at(100)), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -420,7 +434,7 @@ fn gaps_in_the_numbers_are_no_surplus() {
     let mut scene = Scene::new(2, Some(1));
     scene.see(0, &[task("a", 1, "running", "running"), task("c", 3, "running", "running")]);
     assert_eq!(scene.tracker.picture().leaving, 0);
-    assert_eq!(scene.tracker.verdict(scene.at(100)), Verdict::Converged);
+    assert_eq!(scene.tracker.verdict(scene.at(100)), ProgressVerdict::Converged);
 }
 
 #[test]
@@ -431,12 +445,15 @@ fn a_job_may_take_its_time_but_not_wait_for_a_node_for_ever() {
         Some(pb::ServiceSpec { mode: Mode::ReplicatedJob.into(), ..Default::default() });
     let running = task("a", 1, "running", "running");
     scene.see(0, std::slice::from_ref(&running));
-    assert_eq!(scene.tracker.verdict(scene.at(10_000_000)), Verdict::Waiting { until: None });
+    assert_eq!(
+        scene.tracker.verdict(scene.at(10_000_000)),
+        ProgressVerdict::Waiting { until: None }
+    );
     let backs_off = task("b", 2, "ready", "ready");
     scene.see(0, &[running.clone(), backs_off]);
     assert!(is_waiting(&scene.tracker.verdict(scene.at(10_000_000))));
     scene.see(0, &[running, task("c", 3, "running", "pending")]);
-    assert!(matches!(scene.tracker.verdict(scene.at(60_000)), Verdict::Stuck { .. }));
+    assert!(matches!(scene.tracker.verdict(scene.at(60_000)), ProgressVerdict::Stuck { .. }));
 }
 
 #[test]
@@ -451,7 +468,7 @@ fn a_slow_stop_is_waited_for_and_named() {
     assert!(is_waiting(&scene.see(0, &tasks)));
     assert!(is_waiting(&scene.see(359_000, &tasks)));
     let reason = "slot 1: ready, on w3, waits until the task before it has ended (old)";
-    assert_eq!(scene.see(360_000, &tasks), Verdict::Stuck { reason: reason.into() });
+    assert_eq!(scene.see(360_000, &tasks), ProgressVerdict::Stuck { reason: reason.into() });
 }
 
 #[test]
@@ -462,7 +479,7 @@ fn only_what_has_begun_gets_the_time_of_its_check() {
         let until = scene.at(patience * 1000);
         assert_eq!(
             scene.see(0, &[task("a", 1, "running", state)]),
-            Verdict::Waiting { until: Some(until) }
+            ProgressVerdict::Waiting { until: Some(until) }
         );
     }
 }

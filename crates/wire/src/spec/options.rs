@@ -111,7 +111,7 @@ pub fn file_kind_from_pb(kind: i32) -> Option<FileKind> {
     }
 }
 
-fn file_kind_to_pb(kind: FileKind) -> pb::FileKind {
+pub fn file_kind_to_pb(kind: FileKind) -> pb::FileKind {
     match kind {
         FileKind::Secret => pb::FileKind::Secret,
         FileKind::Config => pb::FileKind::Config,

@@ -21,12 +21,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cluster-daemon", &[]),
     ("cluster-image", &["cluster-input"]),
     ("cluster-copy", &[]),
-    // Text in, a tree out.
-    ("cluster-compose", &[]),
     ("cluster-runtime", &["cluster-copy", "cluster-image"]),
     ("cluster-network", &["cluster-identity"]),
     ("cluster-lab", &[]),
     ("cluster-demo-image", &[]),
+    // The users' side: Compose files in, specs out; connections to managers.
+    ("cluster-compose", &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire"]),
+    (
+        "cluster-client",
+        &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire", "cluster-identity"],
+    ),
     // Putting a daemon on a machine: checks of the machine, settings, systemd.
     (
         "cluster-setup",
@@ -85,6 +89,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-input",
             "cluster-copy",
             "cluster-compose",
+            "cluster-client",
         ],
     ),
 ];

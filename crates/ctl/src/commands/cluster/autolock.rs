@@ -1,10 +1,10 @@
 //! `cluster autolock on|off`
 
 use clap::ValueEnum;
+use cluster_client::Error;
 use cluster_pb::control::v1::UpdateSecurityRequest;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -4,9 +4,9 @@ mod info;
 mod rotate;
 
 use clap::Subcommand;
+use cluster_client::Error;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

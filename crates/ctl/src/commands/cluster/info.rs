@@ -1,13 +1,14 @@
 //! `cluster info`
 
+use cluster_client::Error;
+use cluster_client::view::ClusterView;
 use cluster_pb::control::v1::GetClusterRequest;
 
-use crate::Invocation;
 use crate::commands::manager::heard;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Focus, Format, Show, Table, pairs};
+use crate::template::docker;
 use crate::text::{moment, span};
-use crate::view::{ClusterView, docker};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -11,16 +11,15 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Stdio;
 use std::time::Duration;
 
+use cluster_client::contexts::Store;
+use cluster_client::{Client, Error};
 use cluster_identity::Context;
+use cluster_input::quote::{one_line, shortened};
 use cluster_pb::control::v1::{GetClusterRequest, GetTokenRequest};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::Invocation;
-use crate::client::Client;
-use crate::contexts::Store;
-use crate::error::Error;
-use crate::text::{one_line, shortened};
+use crate::invocation::Invocation;
 
 /// One step on one machine: its own waiting is shorter.
 const STEP_MAX: Duration = Duration::from_secs(300);
@@ -126,7 +125,7 @@ async fn found(args: &Args, first: &str, invocation: &mut Invocation) -> Result<
     let kept = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file);
     kept.and_then(|mut kept| kept.write_all(text.as_bytes()))
         .map_err(|error| Error::refused("storing the context").cause(error.to_string()))?;
-    let context = crate::contexts::load(&file)?;
+    let context = cluster_client::contexts::load(&file)?;
     let store = Store::of_user()?;
     store.save(&context, false).map_err(|error| {
         error.hint(format!(

@@ -12,10 +12,10 @@ use std::path::Path;
 
 use clap::Subcommand;
 use cluster_archive::Header;
+use cluster_client::Error;
 use cluster_model::State;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {

@@ -1,11 +1,11 @@
 //! `cluster token worker|manager [--rotate]`
 
 use clap::ValueEnum;
+use cluster_client::Error;
 use cluster_pb::control::v1::{GetClusterRequest, GetTokenRequest};
 use serde::Serialize;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::Format;
 
 #[derive(Debug, clap::Args)]
@@ -39,7 +39,7 @@ enum Role {
 }
 
 #[derive(Serialize)]
-struct View {
+struct TokenView {
     role: &'static str,
     token: String,
     managers: Vec<String>,
@@ -63,7 +63,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let managers: Vec<String> =
         cluster.managers.into_iter().map(|manager| manager.address).collect();
     if args.output == Format::Json {
-        return invocation.printer.json(&View { role, token, managers });
+        return invocation.printer.json(&TokenView { role, token, managers });
     }
     if args.rotate {
         invocation.printer.say(&format!("the previous {role} token no longer works"));

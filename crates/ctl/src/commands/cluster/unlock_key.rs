@@ -1,9 +1,9 @@
 //! `cluster unlock-key [--rotate]`
 
+use cluster_client::Error;
 use cluster_pb::control::v1::GetUnlockKeyRequest;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::ArgGroup;
+use cluster_client::Error;
+use cluster_compose::values::duration::{duration, or_off};
 use cluster_pb::control::v1::{GetClusterRequest, UpdateClusterRequest, UpdateSecurityRequest};
 
-use crate::Invocation;
 use crate::commands::service::Strategy;
-use crate::error::Error;
-use crate::values::duration::{duration, or_off};
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("setting").multiple(true).args([

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cluster_client::Error;
+use cluster_compose::values::duration::duration;
 use cluster_identity::{Context, Identity, KeyAndCsr};
 use cluster_pb::control::v1::CreateUserRequest;
 
-use crate::Invocation;
-use crate::error::Error;
-use crate::values::duration::duration;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

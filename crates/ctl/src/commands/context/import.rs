@@ -2,13 +2,12 @@
 
 use std::path::PathBuf;
 
+use cluster_client::Error;
+use cluster_client::contexts::{self, ADMIN_FILE, Store};
 use cluster_identity::{Context, Leaf};
 
-use super::revoke::SHARED;
-use crate::Invocation;
 use crate::commands::lab::context::managers_from_here;
-use crate::contexts::{self, Store};
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -55,7 +54,7 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
 fn other_user(store: &Store, context: &Context) -> Option<(String, String)> {
     let user = |context: &Context| {
         let user = Leaf::from_pem(&context.chain_pem).ok()?.user;
-        Some(user.unwrap_or_else(|| SHARED.to_owned()))
+        Some(user.unwrap_or_else(|| ADMIN_FILE.to_owned()))
     };
     let (before, now) = (user(&store.load(&context.name).ok()?)?, user(context)?);
     (before != now).then_some((before, now))

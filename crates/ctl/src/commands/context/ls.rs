@@ -1,10 +1,10 @@
 //! `context ls`
 
+use cluster_client::Error;
+use cluster_client::contexts::Store;
 use serde::Serialize;
 
-use crate::Invocation;
-use crate::contexts::Store;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Table};
 
 #[derive(Debug, clap::Args)]

@@ -1,13 +1,10 @@
 //! `context revoke NAME…`
 
+use cluster_client::Error;
+use cluster_client::contexts::ADMIN_FILE;
 use cluster_pb::control::v1::RevokeUserRequest;
 
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
-
-/// The name under which lists have the certificate that nobody owns.
-pub const SHARED: &str = "admin.json";
+use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -20,7 +17,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     for_each(invocation, &args.users, async |invocation, name| {
         let request = RevokeUserRequest { name: name.clone() };
         invocation.client()?.revoke_user(request).await?;
-        if name == SHARED {
+        if name == ADMIN_FILE {
             invocation.printer.say(
                 "no copy of admin.json works any more; managers that keep the file write a new one within seconds",
             );

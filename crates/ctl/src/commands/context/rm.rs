@@ -1,8 +1,9 @@
 //! `context rm NAME…`
 
-use crate::Invocation;
-use crate::contexts::Store;
-use crate::error::Error;
+use cluster_client::Error;
+use cluster_client::contexts::Store;
+
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

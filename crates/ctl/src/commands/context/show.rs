@@ -1,10 +1,10 @@
 //! `context show [NAME]`
 
+use cluster_client::Error;
+use cluster_client::contexts::Store;
 use serde::Serialize;
 
-use crate::Invocation;
-use crate::contexts::{self, Store};
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, pairs};
 use crate::text::moment;
 
@@ -19,7 +19,7 @@ pub struct Args {
 }
 
 #[derive(Serialize)]
-struct View {
+struct ContextView {
     name: String,
     cluster_id: String,
     managers: Vec<String>,
@@ -33,11 +33,11 @@ struct View {
 pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let context = match &args.name {
         Some(name) => Store::of_user()?.load(name)?,
-        None => contexts::select(&invocation.global)?,
+        None => invocation.global.selection().load()?,
     };
     let identity = context.identity().map_err(|error| Error::caused(&error))?;
     let leaf = identity.leaf().map_err(|error| Error::caused(&error))?;
-    let view = View {
+    let view = ContextView {
         managers: context.contacts(),
         name: context.name,
         cluster_id: context.cluster_id,

@@ -6,15 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
+use cluster_client::{Client, Error, Exit};
 use cluster_copy::Kind;
 use cluster_pb::control::v1::copy_files::Action;
 use cluster_pb::control::v1::{CopyFiles, ExecStart};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 
-use crate::client::Client;
 use crate::commands::exec::streams::{Reader, Streams, Writer};
-use crate::error::{Error, Exit};
 use crate::text::bytes;
 
 /// Bytes of what the copier complains about.
@@ -69,7 +68,7 @@ pub struct Remote {
 }
 
 /// What a path in the container leads to.
-pub struct Found {
+pub struct PathTarget {
     pub kind: Kind,
     /// Where, if it is a link to something other than a folder.
     pub path: String,
@@ -80,7 +79,7 @@ impl Remote {
         Self { client, target: target.to_owned() }
     }
 
-    pub async fn look(&mut self, path: &str) -> Result<Found, Error> {
+    pub async fn look(&mut self, path: &str) -> Result<PathTarget, Error> {
         let (output, mut found) = tokio::io::duplex(COMPLAINT_MAX);
         let ends = Ends { input: None, output: Box::new(output), work: None };
         let end = self.copy(Action::Look(path.to_owned()), ends).await?;
@@ -93,7 +92,7 @@ impl Remote {
             _ => return Err(Error::refused(format!("looking for {path} in the container"))),
         };
         // Workers of older releases do not tell where links lead.
-        Ok(Found { kind, path: if end.is_empty() { path.to_owned() } else { end } })
+        Ok(PathTarget { kind, path: if end.is_empty() { path.to_owned() } else { end } })
     }
 
     /// Answers what was said beside the files although all went well.

@@ -7,7 +7,7 @@ use cluster_copy::Kind;
 
 /// One end of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum CopyPlace {
     Task {
         task: String,
         path: String,
@@ -17,7 +17,7 @@ pub enum Place {
     Pipe,
 }
 
-impl FromStr for Place {
+impl FromStr for CopyPlace {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -82,19 +82,20 @@ mod tests {
 
     #[test]
     fn a_colon_tells_a_task_unless_it_is_a_path() {
-        let task = |task: &str, path: &str| Place::Task { task: task.into(), path: path.into() };
+        let task =
+            |task: &str, path: &str| CopyPlace::Task { task: task.into(), path: path.into() };
         for (text, place) in [
             ("web.1:/srv", task("web.1", "/srv")),
             ("web:a:b", task("web", "a:b")),
-            ("./a:b", Place::Here("./a:b".into())),
-            ("/a:b", Place::Here("/a:b".into())),
-            ("file", Place::Here("file".into())),
-            ("-", Place::Pipe),
+            ("./a:b", CopyPlace::Here("./a:b".into())),
+            ("/a:b", CopyPlace::Here("/a:b".into())),
+            ("file", CopyPlace::Here("file".into())),
+            ("-", CopyPlace::Pipe),
         ] {
             assert_eq!(text.parse(), Ok(place), "{text}");
         }
         for bad in [":/srv", "web:", ""] {
-            assert!(bad.parse::<Place>().is_err(), "{bad}");
+            assert!(bad.parse::<CopyPlace>().is_err(), "{bad}");
         }
     }
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cluster_client::Error;
 use cluster_pb::control::v1::exec_request::Item as Say;
 use cluster_pb::control::v1::exec_response::Item as Heard;
 use cluster_pb::control::v1::{EndOfInput, ExecEnded, ExecRequest, ExecResponse};
@@ -16,7 +17,6 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::{Status, Streaming};
 
 use super::terminal::{Raw, size};
-use crate::error::Error;
 
 /// Bytes of one piece of input.
 const CHUNK: usize = 32 * 1024;

@@ -2,10 +2,9 @@
 
 use std::io::{self, IsTerminal as _};
 
+use cluster_client::Error;
 use cluster_pb::control::v1::TerminalSize;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
-
-use crate::error::Error;
 
 /// For whoever has no terminal, or one that does not know.
 const USUAL: TerminalSize = TerminalSize { rows: 24, columns: 80 };

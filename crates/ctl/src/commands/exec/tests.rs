@@ -2,6 +2,7 @@ use std::io::Cursor;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster_client::Client;
 use cluster_pb::control::v1::exec_response::Item as Heard;
 use cluster_pb::control::v1::{
     ExecEnded, ExecResponse, ExecStart, GetClusterRequest, GetClusterResponse,
@@ -10,7 +11,6 @@ use cluster_wire::{Code, Failure};
 use tokio::io::AsyncReadExt as _;
 
 use super::streams::Streams;
-use crate::client::Client;
 use crate::testing::fake::{FakeManager, Script};
 use crate::testing::{self, Ran, ca, context};
 

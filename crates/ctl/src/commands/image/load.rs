@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::PathBuf;
 
+use cluster_client::{Client, Error};
 use cluster_pb::control::v1::{LoadImagesRequest, NodeImages};
 use tokio::sync::mpsc;
 
 use super::source::{self, Archive};
 use super::{refuse_failures, tell_left_out};
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 /// Bytes of one part.
 const CHUNK: usize = 256 * 1024;

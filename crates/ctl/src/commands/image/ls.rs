@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use cluster_client::Error;
 use cluster_pb::control::v1::ListImagesRequest;
 use serde::Serialize;
 
 use super::{refuse_failures, tell_left_out};
-use crate::Invocation;
-use crate::error::Error;
 use crate::filter::{Key, keep};
+use crate::invocation::Invocation;
 use crate::output::{Choice, Format, Table};
 use crate::text::bytes;
 

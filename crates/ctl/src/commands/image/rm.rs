@@ -1,11 +1,10 @@
 //! `image rm IMAGE…`, `image prune`
 
+use cluster_client::Error;
 use cluster_pb::control::v1::{NodeImages, RemoveImagesRequest};
 
 use super::{refuse_failures, tell_left_out};
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 use crate::text::bytes;
 
 /// What workers say who do not have an image that they are to remove.

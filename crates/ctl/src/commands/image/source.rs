@@ -5,8 +5,8 @@ use std::io::{self, IsTerminal as _, Read, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::error::Error;
-use crate::stack::Build;
+use cluster_client::Error;
+use cluster_compose::stack::Build;
 
 /// Programs that pack images they have with `save`, in the order in which they are asked.
 const TOOLS: [&str; 2] = ["docker", "podman"];

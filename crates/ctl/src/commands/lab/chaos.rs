@@ -8,9 +8,10 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cluster_client::Error;
+
 use super::Which;
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 const PROGRAM: &str = "cluster-chaos";
 const MINUTES_MAX: f64 = 24.0 * 60.0;

@@ -1,11 +1,9 @@
 //! The contexts of this user that lead to a lab.
 
+use cluster_client::Error;
+use cluster_client::contexts::{self, ADMIN_FILE, Store};
 use cluster_identity::{Context, Leaf};
 use cluster_lab::{Lab, default_base};
-
-use crate::commands::context::revoke::SHARED;
-use crate::contexts::{self, Store};
-use crate::error::Error;
 
 /// Keeps the lab's context under the lab's name and makes it the current one. A lab of that name from
 /// before was another cluster; its context is worthless.
@@ -29,7 +27,7 @@ pub fn managers_from_here(cluster_id: &str) -> Option<Vec<String>> {
 /// managers keep a good one in their folders. What cannot be written stays as it is; whoever needs it says why.
 pub fn renew(lab: &Lab) {
     let nodes = lab.status().unwrap_or_default();
-    let kept = nodes.iter().map(|node| lab.data_path(&node.name).join(SHARED));
+    let kept = nodes.iter().map(|node| lab.data_path(&node.name).join(ADMIN_FILE));
     let newest = kept.filter_map(|path| contexts::load(&path).ok()).max_by_key(begin);
     let Some(newest) = newest else { return };
     for path in [lab.context_file(), lab.client_context_file()] {

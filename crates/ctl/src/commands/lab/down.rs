@@ -1,11 +1,10 @@
 //! `lab down`
 
+use cluster_client::{Error, contexts};
 use cluster_lab::{Lab, default_base};
 
 use super::{Which, context, explain};
-use crate::Invocation;
-use crate::contexts;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

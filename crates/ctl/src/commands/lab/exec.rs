@@ -2,9 +2,10 @@
 
 use std::os::unix::process::CommandExt;
 
+use cluster_client::Error;
+
 use super::{Which, explain};
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 /// As shells have it for commands that cannot be run.
 const CANNOT_RUN: i32 = 127;

@@ -1,11 +1,11 @@
 //! `lab kill|pause|resume|cut|heal|kill-agent|start-agent NODE…` and the like
 
 use clap::ValueEnum;
+use cluster_client::Error;
 use cluster_lab::{Direction, Lab};
 
 use super::{Which, explain};
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

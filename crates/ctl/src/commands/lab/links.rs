@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use cluster_client::Error;
+use cluster_compose::values::duration::duration;
 use cluster_lab::{Direction, Lab, Link};
 
 use super::fault::Way;
 use super::{Which, explain};
-use crate::Invocation;
-use crate::error::Error;
-use crate::values::duration::duration;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("what").required(true).multiple(true)

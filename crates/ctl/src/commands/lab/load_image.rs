@@ -3,14 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cluster_client::{Client, Error, contexts};
 use cluster_lab::Lab;
 
 use super::Which;
-use crate::client::Client;
+use crate::commands::image;
 use crate::commands::image::source::{self, Archive};
-use crate::commands::{image, wait};
-use crate::error::Error;
-use crate::{Invocation, contexts};
+use crate::invocation::{Invocation, wait};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::Read;
 use std::time::Duration;
 
+use cluster_client::Error;
+
 use super::{Which, explain, io_error};
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 const POLL: Duration = Duration::from_millis(200);
 const CHUNK: usize = 64 * 1024;

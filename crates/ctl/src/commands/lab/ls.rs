@@ -1,12 +1,12 @@
 //! `lab ls`
 
+use cluster_client::Error;
 use cluster_lab::{Lab, NodeState, NodeStatus, Role, default_base};
 use serde::Serialize;
 
 use super::{explain, which};
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Table};
-use crate::{Invocation, contexts};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -32,7 +32,7 @@ struct Row {
 }
 
 pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let meant = which::of_context(&which::known()?, contexts::find(&invocation.global));
+    let meant = which::of_context(&which::known()?, invocation.global.selection().find());
     let current = meant.ok().map(|meant| meant.name);
     let labs = Lab::all_in(&default_base()).map_err(|error| explain(&error))?;
     if args.quiet {

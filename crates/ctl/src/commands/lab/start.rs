@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_client::Error;
 use cluster_lab::{Lab, Settled};
 
 use super::{Which, context, explain};
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 /// For nodes that are started one by one: managers without a majority, and workers without managers, do
 /// not get to work, and that is no fault.

@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
+use cluster_client::{Client, Error, contexts};
 use cluster_lab::{Lab, NodeStatus};
 use cluster_pb::control::v1::GetClusterRequest;
 use serde::Serialize;
 
 use super::{Which, explain};
-use crate::Invocation;
-use crate::client::Client;
-use crate::contexts;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Table};
 
 /// Who leads is worth this much waiting; the rest of the status needs no manager.
@@ -82,7 +80,7 @@ fn leader(lab: &Lab) -> Result<Option<String>, Error> {
     let context = contexts::load(&lab.context_file())?;
     let mut client = Client::new(&context, LEADER_WITHIN)?;
     let request = GetClusterRequest { stale: true, ..Default::default() };
-    let cluster = crate::commands::wait(client.get_cluster(request))?;
+    let cluster = crate::invocation::wait(client.get_cluster(request))?;
     let mut managers = cluster.managers.into_iter();
     Ok(managers.find(|manager| manager.leader).map(|manager| manager.name))
 }

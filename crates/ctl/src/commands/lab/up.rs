@@ -7,14 +7,14 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use cluster_client::Error;
+use cluster_compose::values::amount::bytes;
+use cluster_compose::values::duration::{duration, milliseconds};
+use cluster_compose::values::port::port;
 use cluster_lab::{IpFamily, Lab, LabOptions, NodeState, Role, Wiring};
 
 use super::{DEFAULT_NAME, context, explain, load_image, start, status};
-use crate::Invocation;
-use crate::error::Error;
-use crate::values::amount::bytes;
-use crate::values::duration::{duration, milliseconds};
-use crate::values::port::port;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

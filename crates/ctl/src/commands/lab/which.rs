@@ -3,12 +3,12 @@
 //! Never one that happens to have the usual name. Where no context says otherwise, the only lab there is will
 //! do for looking and starting, and never for what cuts power or removes disks: it may be a colleague's.
 
+use cluster_client::{Error, contexts};
 use cluster_identity::Context;
 use cluster_lab::{Lab, default_base};
 
 use super::{context, explain};
-use crate::error::Error;
-use crate::{Invocation, contexts};
+use crate::invocation::Invocation;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Which {
@@ -24,7 +24,7 @@ impl Which {
             return Ok(name.clone());
         }
         let labs = known()?;
-        of_context(&labs, contexts::find(&invocation.global))?.told(&labs)
+        of_context(&labs, invocation.global.selection().find())?.told(&labs)
     }
 
     pub fn open(&self, invocation: &Invocation) -> Result<Lab, Error> {
@@ -36,7 +36,7 @@ impl Which {
         let name = match &self.name {
             Some(name) => name.clone(),
             None => {
-                let meant = of_context(&known()?, contexts::find(&invocation.global))?;
+                let meant = of_context(&known()?, invocation.global.selection().find())?;
                 if meant.is_the_only_one {
                     let only = format!("{} is the only lab", meant.name);
                     invocation.printer.say(&format!("notice: no context is known here; {only}"));

@@ -1,12 +1,12 @@
 //! `manager ls`
 
+use cluster_client::Error;
+use cluster_client::view::ManagerView;
 use cluster_pb::control::v1::ListManagersRequest;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table};
 use crate::text::{ago, span};
-use crate::view::ManagerView;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

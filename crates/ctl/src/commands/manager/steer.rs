@@ -1,11 +1,10 @@
 //! `manager promote|demote|rm MANAGER…`
 
+use cluster_client::Error;
 use cluster_pb::control::v1::ChangeManagerRequest;
 use cluster_wire::Code;
 
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 
 /// For those who know Docker's `node promote WORKER`.
 const NO_MANAGER: &str = "`clusterctl manager ls` lists managers; a worker cannot become one; add \

@@ -1,15 +1,14 @@
 //! `network check TASK NAME[:PORT]`: the task's worker tries it, and this says what is wrong.
 
+use cluster_client::Error;
+use cluster_client::view::TaskView;
 use cluster_pb::control::v1::exec_response::Item as Heard;
 use cluster_pb::control::v1::{AddressTried, ExecStart, NameTried, TryName};
 use cluster_pb::types::v1::Task;
 
 use super::NetworkView;
-use crate::Invocation;
-use crate::commands::service;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::Table;
-use crate::view::TaskView;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -36,10 +35,10 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         return Err(nameless(from, &name, &networks));
     }
     let mut client = invocation.client()?;
-    let mut tasks = service::tasks(&mut client, &name, "", false).await.unwrap_or_default();
+    let mut tasks = client.all_tasks(&name, "", false).await.unwrap_or_default();
     if !is_known(&tried, &tasks) {
         // An alias may belong to any service; a name of the outside belongs to none.
-        tasks = service::tasks(&mut client, "", "", false).await.unwrap_or_default();
+        tasks = client.all_tasks("", "", false).await.unwrap_or_default();
     }
     let tasks: Vec<TaskView> = tasks.into_iter().map(TaskView::from).collect();
     let mut table = Table::new(["ADDRESS", "TASK", "NODE", "WAY", "REACTION"]);

@@ -1,12 +1,12 @@
 //! `network create NETWORK`
 
+use cluster_client::Error;
+use cluster_compose::values::label::{Label, label};
 use cluster_pb::control::v1::CreateNetworkRequest;
 
-use crate::Invocation;
 use crate::commands::service::registry::warn;
-use crate::error::Error;
-use crate::values::label::{Label, label};
-use crate::values::switch::switch;
+use crate::flags::switch;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

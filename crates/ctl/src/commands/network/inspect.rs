@@ -1,9 +1,9 @@
 //! `network inspect NETWORK…`
 
+use cluster_client::Error;
+
 use super::{NetworkView, encryption};
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 use crate::output::{Show, pairs};
 use crate::text::moment;
 

@@ -1,8 +1,9 @@
 //! `network ls`
 
+use cluster_client::Error;
+
 use super::encryption;
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table};
 
 #[derive(Debug, clap::Args)]

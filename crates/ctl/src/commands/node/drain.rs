@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_client::{Client, Error, Exit};
+use cluster_compose::values::duration::milliseconds;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{
     ForecastRequest, ForecastResponse, GetNodeRequest, ListVolumesRequest, UpdateNodeRequest,
@@ -11,13 +13,10 @@ use cluster_pb::control::v1::{
 use cluster_pb::types::v1 as pb;
 
 use super::require_worker;
-use crate::Invocation;
-use crate::client::Client;
 use crate::commands::service::{DryRun, show_forecast};
-use crate::error::{Error, Exit};
+use crate::invocation::Invocation;
 use crate::output::Printer;
 use crate::text::span;
-use crate::values::duration::milliseconds;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 /// How long managers may be out of reach, in one go, before the wait is given up.

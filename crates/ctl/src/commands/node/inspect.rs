@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use cluster_client::Error;
+use cluster_client::view::{GenericView, NodeView};
 use cluster_pb::control::v1::GetNodeRequest;
 
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 use crate::output::{Focus, Format, Show, pairs};
+use crate::template::docker;
 use crate::text::{bytes, cores, moment};
-use crate::view::{GenericView, NodeView, docker};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

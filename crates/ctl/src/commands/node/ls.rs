@@ -1,16 +1,14 @@
 //! `node ls`
 
-use cluster_pb::control::v1::ListNodesRequest;
-use cluster_pb::types::v1::Node;
+use cluster_client::Error;
+use cluster_client::view::NodeView;
 
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::Error;
 use crate::filter::{Key, has_label, keep};
+use crate::invocation::Invocation;
 use crate::machines::joined;
-use crate::output::{Choice, Format, Show, Table, capital};
-use crate::text::ago;
-use crate::view::{NodeView, docker};
+use crate::output::{Choice, Format, Show, Table};
+use crate::template::docker;
+use crate::text::{ago, capital};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -32,7 +30,7 @@ const KEYS: &[Key<NodeView>] = &[
 ];
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let nodes = all(&mut invocation.client()?, args.show.stale).await?;
+    let nodes = invocation.client()?.all_nodes(args.show.stale).await?;
     let mut rows: Vec<NodeView> = nodes.into_iter().map(NodeView::from).collect();
     keep(&mut rows, &args.choice.filter, KEYS)?;
     let printer = &mut invocation.printer;
@@ -91,17 +89,4 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         fields.into_iter().for_each(|(name, value)| table.field(name, value));
     }
     printer.listing(&table, args.choice.format.as_ref())
-}
-
-pub async fn all(client: &mut Client, stale: bool) -> Result<Vec<Node>, Error> {
-    let mut nodes = Vec::new();
-    let mut after = String::new();
-    loop {
-        let page = client.list_nodes(ListNodesRequest { stale, after, limit: 0 }).await?;
-        nodes.extend(page.nodes);
-        if page.next.is_empty() {
-            return Ok(nodes);
-        }
-        after = page.next;
-    }
 }

@@ -1,9 +1,10 @@
 //! `node ps [NODE…]`
 
-use crate::Invocation;
-use crate::commands::service::{TaskList, in_order, tasks};
-use crate::error::Error;
-use crate::view::TaskView;
+use cluster_client::Error;
+use cluster_client::view::TaskView;
+
+use crate::commands::service::{TaskList, in_order};
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -21,7 +22,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let everywhere = [String::new()];
     let nodes = if args.nodes.is_empty() { everywhere.as_slice() } else { &args.nodes };
     for node in nodes {
-        rows.extend(in_order(tasks(&mut client, "", node, args.list.show.stale).await?));
+        rows.extend(in_order(client.all_tasks("", node, args.list.show.stale).await?));
     }
     args.list.print(rows, invocation)
 }

@@ -1,10 +1,9 @@
 //! `node rm [--force] NODE…`
 
+use cluster_client::Error;
 use cluster_pb::control::v1::{GetNodeRequest, RemoveNodeRequest};
 
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

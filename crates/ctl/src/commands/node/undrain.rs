@@ -1,11 +1,10 @@
 //! `node undrain NODE…`: takes drained and paused nodes back.
 
+use cluster_client::Error;
 use cluster_pb::control::v1::{GetNodeRequest, UpdateNodeRequest};
 
 use super::require_worker;
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

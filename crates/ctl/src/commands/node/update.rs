@@ -1,12 +1,12 @@
 //! `node update --availability … --label-add … NODE`
 
 use clap::ValueEnum;
+use cluster_client::Error;
+use cluster_compose::values::label::{Label, label};
 use cluster_pb::control::v1::{GetNodeRequest, UpdateNodeRequest};
 
 use super::require_worker;
-use crate::Invocation;
-use crate::error::Error;
-use crate::values::label::{Label, label};
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]

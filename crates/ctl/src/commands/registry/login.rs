@@ -2,11 +2,11 @@
 
 use std::io::IsTerminal as _;
 
+use cluster_client::Error;
 use cluster_pb::control::v1::{Credentials, SetLoginRequest};
 
-use crate::Invocation;
 use crate::docker_config::{self, Login, is_fleeting, registry_name, warn_fleeting};
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 const PASSWORD_MAX: u64 = 64 * 1024;
 

@@ -1,10 +1,10 @@
 //! `registry ls`
 
+use cluster_client::Error;
 use cluster_pb::control::v1::ListLoginsRequest;
 use serde::Serialize;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table};
 use crate::text::ago;
 

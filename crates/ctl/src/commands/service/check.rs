@@ -1,11 +1,10 @@
 //! A spec is checked with the managers' own rules before it is sent, so that what is wrong can be
 //! said with the flag's name. The managers check again.
 
+use cluster_client::{Error, Exit};
 use cluster_model::{ServiceSpec, validate};
 use cluster_pb::types::v1 as pb;
 use cluster_wire::spec::service_spec_from_pb;
-
-use crate::error::{Error, Exit};
 
 /// The verb whose flags are named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

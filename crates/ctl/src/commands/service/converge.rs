@@ -7,6 +7,8 @@ pub mod last_lines;
 
 use std::time::{Duration, Instant};
 
+use cluster_client::{Client, Error, Exit};
+use cluster_compose::values::duration::duration;
 use cluster_pb::control::v1::{
     GetServiceRequest, ListTasksRequest, WatchServiceRequest, WatchServiceResponse,
 };
@@ -15,15 +17,11 @@ use cluster_wire::Code;
 use tonic::Streaming;
 
 pub use self::goal::Goal;
-
 use super::images;
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::{Error, Exit};
+use crate::invocation::Invocation;
 use crate::output::Printer;
-use crate::progress::{Limits, Picture, Tracker, Verdict, draw};
+use crate::progress::{Limits, Picture, ProgressVerdict, Tracker, draw};
 use crate::text::{moment, until};
-use crate::values::duration::duration;
 
 /// How long managers may be out of reach, in one go, before the wait is given up.
 const BLIND_MAX: Duration = Duration::from_secs(30);
@@ -162,16 +160,16 @@ fn tell(
     screen: &Screen,
     goal: &Goal,
     patience: &Patience,
-    outcome: Outcome,
+    outcome: WatchOutcome,
 ) {
     let line = match outcome {
-        Outcome::Converged if goal.is_global && screen.last.wanted == 0 => {
+        WatchOutcome::Converged if goal.is_global && screen.last.wanted == 0 => {
             format!(
                 "service {} runs on no node yet: none is active and meets its constraints",
                 goal.name
             )
         }
-        Outcome::Converged => {
+        WatchOutcome::Converged => {
             let lines = &screen.last.lines;
             let has_ended = goal.may_end
                 && !lines.is_empty()
@@ -183,8 +181,8 @@ fn tell(
             };
             format!("service {} {what}", goal.name)
         }
-        Outcome::StillPaused(reason) => format!("service {} is changed; {reason}", goal.name),
-        Outcome::Awaiting => format!(
+        WatchOutcome::StillPaused(reason) => format!("service {} is changed; {reason}", goal.name),
+        WatchOutcome::Awaiting => format!(
             "the canaries of service {0} are healthy and wait for promotion: `clusterctl service \
              promote {0}` updates the other slots, `clusterctl service rollback {0}` rolls back",
             goal.name
@@ -214,7 +212,7 @@ async fn tell_next_launch(
     Ok(())
 }
 
-enum Outcome {
+enum WatchOutcome {
     Converged,
     Awaiting,
     StillPaused(String),
@@ -226,7 +224,7 @@ async fn follow(
     client: &mut Client,
     goal: &Goal,
     patience: &Patience,
-) -> Result<Outcome, Error> {
+) -> Result<WatchOutcome, Error> {
     let limits = Limits {
         patience: patience.wait_timeout,
         check: patience.check,
@@ -289,16 +287,18 @@ async fn look(
     tracker: &mut Tracker,
     stream: &mut Streaming<WatchServiceResponse>,
     blind_since: &mut Option<Instant>,
-) -> Result<Outcome, Break> {
+) -> Result<WatchOutcome, Break> {
     loop {
         let until = match tracker.verdict(Instant::now()) {
-            Verdict::Converged => return Ok(Outcome::Converged),
-            Verdict::Awaiting => return Ok(Outcome::Awaiting),
-            Verdict::StillPaused { reason } => return Ok(Outcome::StillPaused(reason)),
-            Verdict::Failing { reason, ways_on } => {
+            ProgressVerdict::Converged => return Ok(WatchOutcome::Converged),
+            ProgressVerdict::Awaiting => return Ok(WatchOutcome::Awaiting),
+            ProgressVerdict::StillPaused { reason } => {
+                return Ok(WatchOutcome::StillPaused(reason));
+            }
+            ProgressVerdict::Failing { reason, ways_on } => {
                 return Err(Break::Final(failing(goal, &reason, ways_on)));
             }
-            Verdict::Ending { reason } => {
+            ProgressVerdict::Ending { reason } => {
                 let way = match goal.is_of_stack {
                     true => "`mode: replicated-job` below its `deploy:`",
                     false => "`clusterctl run`, or `service create --mode replicated-job`",
@@ -306,8 +306,8 @@ async fn look(
                 let ways_on = format!("a program that ends is a job: {way}");
                 return Err(Break::Final(failing(goal, &reason, Some(ways_on))));
             }
-            Verdict::Stuck { reason } => return Err(Break::Final(stuck(goal, &reason))),
-            Verdict::Waiting { until } => until,
+            ProgressVerdict::Stuck { reason } => return Err(Break::Final(stuck(goal, &reason))),
+            ProgressVerdict::Waiting { until } => until,
         };
         let message = match until {
             Some(until) => match tokio::time::timeout_at(until.into(), stream.message()).await {

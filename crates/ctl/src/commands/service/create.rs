@@ -6,27 +6,26 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::PathBuf;
 
 use clap::ValueEnum;
+use cluster_client::Error;
+use cluster_compose::values::constraint::constraint;
+use cluster_compose::values::label::{Label, label};
+use cluster_compose::values::mount::mount;
+use cluster_compose::values::placement::{affinity, anti_affinity, generic, preference};
+use cluster_compose::values::port::{Published, publish};
 use cluster_pb::control::v1::CreateServiceRequest;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode as Wire;
 
-use super::check;
 use super::converge::{self, Goal, Patience};
-use super::doubts;
 use super::dry_run::{self, DryRun};
 use super::registry::RegistryArgs;
 use super::settings::container::drop_unset;
 use super::settings::{self, Settings};
-use crate::Invocation;
-use crate::error::Error;
+use super::{check, doubts};
+use crate::flags;
+use crate::invocation::Invocation;
 use crate::machines::settle_roles;
-use crate::values::constraint::constraint;
-use crate::values::environment;
-use crate::values::label::{Label, label};
-use crate::values::mount::mount;
-use crate::values::placement::{affinity, anti_affinity, generic, preference};
-use crate::values::port::{Published, publish};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -193,7 +192,7 @@ fn build(args: &Args, doubts: &mut Vec<String>) -> Result<pb::ServiceSpec, Error
     let own = |key: &str| std::env::var(key).ok();
     let mut container = pb::ContainerSpec {
         args: rest,
-        env: environment::collect(&args.env_file, &args.env, own, doubts)?,
+        env: flags::environment(&args.env_file, &args.env, own, doubts)?,
         mounts: args.mount.clone(),
         labels: args.container_label.iter().cloned().collect(),
         image,

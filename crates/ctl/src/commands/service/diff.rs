@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use cluster_client::Error;
+use cluster_client::view::TaskSpecView;
 use cluster_model::files::FileUse;
 use cluster_pb::types::v1::Revision;
 use serde::Serialize;
@@ -9,10 +11,8 @@ use serde_json::Value;
 
 use super::history::revisions;
 use super::rollback::revision;
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Table};
-use crate::view::TaskSpecView;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -45,7 +45,7 @@ pub struct Difference {
 }
 
 #[derive(Serialize)]
-struct View {
+struct RevisionDiffView {
     from: u32,
     to: u32,
     differences: Vec<Difference>,
@@ -55,7 +55,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let kept = revisions(&mut invocation.client()?, &args.service, args.stale).await?;
     let from = choose(&kept, "--from", args.from, |revision| revision.previous)?;
     let to = choose(&kept, "--to", args.to, |revision| revision.current)?;
-    let view = View {
+    let view = RevisionDiffView {
         from: from.number,
         to: to.number,
         differences: differences(&task(from), &task(to))?,

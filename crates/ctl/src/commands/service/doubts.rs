@@ -1,12 +1,12 @@
 //! What is done as asked, although it may not be what was meant: told, never refused.
 
+use cluster_compose::values::environment::key_of;
+use cluster_compose::values::template;
+use cluster_input::quote::{one_line, shortened};
 use cluster_pb::types::v1 as pb;
 
 use super::create;
-use crate::Invocation;
-use crate::text::{one_line, shortened};
-use crate::values::environment::key_of;
-use crate::values::template;
+use crate::invocation::Invocation;
 
 /// Variables with placeholders that are not filled in, unless they were there before.
 pub fn templates(before: &pb::ServiceSpec, spec: &pb::ServiceSpec) -> Vec<String> {

@@ -1,12 +1,11 @@
 //! `--dry-run`: what the managers would do, planned by their real planners on a copy.
 
+use cluster_client::{Client, Error};
 use cluster_pb::control::v1 as control;
 use cluster_wire::Code;
 use serde::Serialize;
 
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Table};
 
 /// What managers say of a change that is newer than they are.
@@ -25,7 +24,7 @@ pub struct DryRun {
 }
 
 #[derive(Serialize)]
-struct View {
+struct ForecastView {
     started: u32,
     stopped: u32,
     /// On the same node.
@@ -65,7 +64,7 @@ impl From<control::Step> for StepView {
     }
 }
 
-impl From<control::ForecastResponse> for View {
+impl From<control::ForecastResponse> for ForecastView {
     fn from(answer: control::ForecastResponse) -> Self {
         let pending = answer.pending.len();
         Self {
@@ -81,8 +80,8 @@ impl From<control::ForecastResponse> for View {
     }
 }
 
-impl View {
-    fn add(&mut self, more: View) {
+impl ForecastView {
+    fn add(&mut self, more: ForecastView) {
         self.started += more.started;
         self.stopped += more.stopped;
         self.replaced += more.replaced;
@@ -120,8 +119,8 @@ pub async fn refuse_invalid(
 async fn ask(
     client: &mut Client,
     mut changes: Vec<control::forecast_request::Change>,
-) -> Result<View, Error> {
-    let mut view = View::from(control::ForecastResponse::default());
+) -> Result<ForecastView, Error> {
+    let mut view = ForecastView::from(control::ForecastResponse::default());
     while !changes.is_empty() {
         let mut requests = changes.iter().map(|change| control::ForecastRequest {
             change: Some(change.clone()),
@@ -169,8 +168,9 @@ pub async fn show_all(
     Ok(())
 }
 
-fn totals(view: &View) -> String {
-    let View { started, stopped, replaced, moved, preempted, pending, truncated, .. } = view;
+fn totals(view: &ForecastView) -> String {
+    let ForecastView { started, stopped, replaced, moved, preempted, pending, truncated, .. } =
+        view;
     let more = if *truncated { " (the beginning only: the change is large)" } else { "" };
     format!(
         "{started} to start, {stopped} to stop, {replaced} to replace, {moved} to move, \

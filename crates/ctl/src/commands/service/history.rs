@@ -1,14 +1,13 @@
 //! `service history SERVICE`
 
+use cluster_client::view::RevisionView;
+use cluster_client::{Client, Error};
 use cluster_pb::control::v1::ListRevisionsRequest;
 use cluster_pb::types::v1::Revision;
 
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table};
 use crate::text::ago;
-use crate::view::RevisionView;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

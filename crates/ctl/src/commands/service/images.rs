@@ -4,11 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cluster_client::Client;
 use cluster_input::image_name;
 use cluster_pb::control::v1::{ListImagesRequest, NodeImages};
 use cluster_pb::types::v1::Task;
-
-use crate::client::Client;
 
 /// Nobody waits longer for what may help.
 const PATIENCE: Duration = Duration::from_secs(5);

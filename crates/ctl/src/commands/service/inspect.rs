@@ -4,18 +4,19 @@ mod options;
 
 use std::collections::BTreeMap;
 
+use cluster_client::Error;
+use cluster_client::view::{
+    AffinityView, DisconnectView, HealthView, MountView, ProbeView, ResourcesView, RestartView,
+    RolloutView, RunView, ScheduleView, ServiceView, UpdateView,
+};
+use cluster_input::quote::one_line;
 use cluster_pb::control::v1::GetServiceRequest;
 
 use super::ls::{ports, replicas};
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 use crate::output::{Focus, Format, Show, pairs};
-use crate::text::{ago, bytes, cores, moment, one_line, span, until};
-use crate::view::{
-    AffinityView, DisconnectView, HealthView, MountView, ProbeView, ResourcesView, RestartView,
-    RolloutView, RunView, ScheduleView, ServiceView, UpdateView, docker,
-};
+use crate::template::docker;
+use crate::text::{ago, bytes, cores, moment, span, until};
 
 /// Events shown to people; JSON has all that are kept.
 const EVENTS_SHOWN: usize = 10;

@@ -9,6 +9,10 @@ use std::collections::HashSet;
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
+use cluster_client::{Client, Error, Exit};
+use cluster_compose::values::amount::{Tail, tail};
+use cluster_compose::values::moment::{Moment, since};
+use cluster_input::quote::one_line;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::control::v1::{GetClusterRequest, LogLine, LogsRequest, LogsResponse};
 use cluster_wire::Code;
@@ -17,13 +21,9 @@ use tonic::Streaming;
 use self::printed::Printed;
 use self::visible::visible;
 use super::ps;
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::{Error, Exit};
+use crate::invocation::Invocation;
 use crate::output::Printer;
-use crate::text::{moment_nanos, one_line};
-use crate::values::amount::{Tail, tail};
-use crate::values::moment::{Moment, since};
+use crate::text::moment_nanos;
 
 const BLIND_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -160,7 +160,7 @@ async fn named_task(client: &mut Client, name: &str) -> Result<Option<String>, E
         [id, _, service] => (*service, *id),
         _ => return Ok(None),
     };
-    let tasks = match ps::all(client, service, true).await {
+    let tasks = match client.all_tasks(service, "", true).await {
         Err(error) if error.code == Some(Code::NotFound) => return Ok(None),
         tasks => tasks?,
     };

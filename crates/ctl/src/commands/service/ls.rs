@@ -1,15 +1,13 @@
 //! `service ls`
 
-use cluster_pb::control::v1::ListServicesRequest;
+use cluster_client::Error;
+use cluster_client::view::{PortView, ServiceView};
 use cluster_pb::types::v1::Service;
 
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::Error;
 use crate::filter::{Key, has_label, keep};
+use crate::invocation::Invocation;
 use crate::output::{Choice, Format, Show, Table};
 use crate::text::until;
-use crate::view::{PortView, ServiceView};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -28,7 +26,7 @@ const KEYS: &[Key<ServiceView>] = &[
 ];
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
-    let services = all(&mut invocation.client()?, args.show.stale).await?;
+    let services = invocation.client()?.all_services(args.show.stale).await?;
     args.print(services, invocation)
 }
 
@@ -120,17 +118,4 @@ pub fn ports(ports: &[PortView]) -> String {
         rest = &rest[count..];
     }
     shown.join(", ")
-}
-
-pub async fn all(client: &mut Client, stale: bool) -> Result<Vec<Service>, Error> {
-    let mut services = Vec::new();
-    let mut after = String::new();
-    loop {
-        let page = client.list_services(ListServicesRequest { stale, after, limit: 0 }).await?;
-        services.extend(page.services);
-        if page.next.is_empty() {
-            return Ok(services);
-        }
-        after = page.next;
-    }
 }

@@ -2,16 +2,15 @@
 
 use std::cmp::Reverse;
 
-use cluster_pb::control::v1::ListTasksRequest;
+use cluster_client::Error;
+use cluster_client::view::TaskView;
+use cluster_input::quote::{one_line, shortened};
 use cluster_pb::types::v1::Task;
 
-use crate::Invocation;
-use crate::client::Client;
-use crate::error::Error;
 use crate::filter::{Key, keep};
-use crate::output::{Choice, Format, Show, Table, capital};
-use crate::text::{ago, one_line, shortened, until};
-use crate::view::TaskView;
+use crate::invocation::Invocation;
+use crate::output::{Choice, Format, Show, Table};
+use crate::text::{ago, capital, until};
 
 const REASON_WIDTH: usize = 60;
 
@@ -60,7 +59,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut client = invocation.client()?;
     let mut rows: Vec<TaskView> = Vec::new();
     for service in &args.services {
-        let tasks = all(&mut client, service, args.list.show.stale).await?;
+        let tasks = client.all_tasks(service, "", args.list.show.stale).await?;
         rows.extend(in_order(tasks));
     }
     args.list.print(rows, invocation)
@@ -82,36 +81,6 @@ impl TaskList {
             printer.say("notice: reasons are shortened; --no-trunc shows all of them");
         }
         printer.listing(&table, self.choice.format.as_ref())
-    }
-}
-
-pub async fn all(client: &mut Client, service: &str, stale: bool) -> Result<Vec<Task>, Error> {
-    tasks(client, service, "", stale).await
-}
-
-/// An empty name stands for all services or nodes.
-pub async fn tasks(
-    client: &mut Client,
-    service: &str,
-    node: &str,
-    stale: bool,
-) -> Result<Vec<Task>, Error> {
-    let mut tasks = Vec::new();
-    let mut after = String::new();
-    loop {
-        let request = ListTasksRequest {
-            service: service.to_owned(),
-            node: node.to_owned(),
-            stale,
-            after,
-            limit: 0,
-        };
-        let page = client.list_tasks(request).await?;
-        tasks.extend(page.tasks);
-        if page.next.is_empty() {
-            return Ok(tasks);
-        }
-        after = page.next;
     }
 }
 

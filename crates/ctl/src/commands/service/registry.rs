@@ -1,13 +1,12 @@
 //! What `service create` and `service update` have to do with registries.
 
+use cluster_client::{Client, Error};
 use cluster_model::registry::repository;
 use cluster_pb::control::v1::SetLoginRequest;
 use cluster_pb::types::v1 as pb;
 
-use crate::Invocation;
-use crate::client::Client;
 use crate::docker_config;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Registry")]

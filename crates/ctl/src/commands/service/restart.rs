@@ -1,14 +1,12 @@
 //! `service restart SERVICE…`: replaces every task although nothing changed, under the update
 //! policy. Of a job: begins another run.
 
+use cluster_client::{Client, Error};
 use cluster_pb::control::v1::UpdateServiceRequest;
 
 use super::check;
 use super::converge::{self, Goal, Patience};
-use crate::Invocation;
-use crate::client::Client;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
 #[command(

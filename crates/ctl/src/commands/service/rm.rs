@@ -1,11 +1,10 @@
 //! `service rm SERVICE…`
 
+use cluster_client::Error;
 use cluster_pb::control::v1::RemoveServiceRequest;
 
 use super::version::Expected;
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -1,12 +1,12 @@
 //! `service rollback [--to N] SERVICE`
 
+use cluster_client::Error;
+use cluster_compose::values::digits;
 use cluster_pb::control::v1::RollBackServiceRequest;
 
 use super::converge::{self, Goal, Patience};
 use super::version::Expected;
-use crate::Invocation;
-use crate::error::Error;
-use crate::values::digits;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -2,21 +2,17 @@
 
 pub mod empty;
 
+use cluster_client::view::task_name;
+use cluster_client::{Client, Error};
+use cluster_compose::values::amount::replicas;
 use cluster_pb::control::v1::UpdateServiceRequest;
 use cluster_pb::types::v1 as pb;
 
-use super::check;
 use super::converge::{self, Goal, Patience};
-use super::doubts;
-use super::ps;
 use super::settings::is_global;
 use super::version::Expected;
-use crate::Invocation;
-use crate::client::Client;
-use crate::commands::for_each;
-use crate::error::Error;
-use crate::values::amount::replicas;
-use crate::view::task_name;
+use super::{check, doubts};
+use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -98,7 +94,7 @@ async fn scale(
         wanted => {
             let fewer = spec.replicas.saturating_sub(target.replicas);
             check_shrinks(fewer, wanted.len(), spec.replicas)?;
-            let tasks = ps::all(client, &service.id, false).await?;
+            let tasks = client.all_tasks(&service.id, "", false).await?;
             wanted.iter().map(|wanted| resolve(&tasks, wanted)).collect::<Result<_, _>>()?
         }
     };

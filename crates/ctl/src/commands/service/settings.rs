@@ -8,15 +8,15 @@ pub mod placement;
 mod restart;
 mod rollout;
 
+use cluster_client::Error;
+use cluster_compose::values::amount::{bytes, cpus, replicas};
+use cluster_compose::values::container::signal;
+use cluster_compose::values::duration::milliseconds;
+use cluster_compose::values::template::hostname;
+use cluster_compose::values::words::{Words, words};
 use cluster_pb::types::v1 as pb;
 
-use crate::error::Error;
-use crate::values::amount::{bytes, cpus, replicas};
-use crate::values::container::signal;
-use crate::values::duration::milliseconds;
-use crate::values::switch::switch;
-use crate::values::template::hostname;
-use crate::values::words::{Words, words};
+use crate::flags::switch;
 
 /// The groups that these flags form, for flags that exclude them all.
 pub const GROUPS: [&str; 13] = [

@@ -1,10 +1,10 @@
 //! `service promote`, and `service update --pause|--resume`: a user's word on a rollout.
 
+use cluster_client::Error;
 use cluster_pb::control::v1::SteerRolloutRequest;
 
 use super::converge::{self, Goal, Patience};
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Steer {

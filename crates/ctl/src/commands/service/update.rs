@@ -6,28 +6,26 @@ mod options;
 
 use std::path::PathBuf;
 
+use cluster_client::Error;
+use cluster_compose::values::secrets::kind_number;
+use cluster_compose::values::words::{Words, words};
 use cluster_model::files::FileKind;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{FileData, UpdateServiceRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
 
-use super::check;
 use super::converge::{self, Goal, Patience};
-use super::doubts;
 use super::dry_run::{self, DryRun};
-use super::order;
 use super::registry::RegistryArgs;
-use super::scale;
 use super::settings::container::drop_unset;
 use super::settings::{GROUPS, Settings};
 use super::steer::{self, Steer};
 use super::version::Expected;
-use crate::Invocation;
-use crate::commands::file;
-use crate::error::Error;
+use super::{check, doubts, order, scale};
+use crate::flags::secret_content;
+use crate::invocation::Invocation;
 use crate::machines::settle_roles;
-use crate::values::words::{Words, words};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -186,7 +184,7 @@ fn new_contents(
     let options = container.options.get_or_insert_default();
     let mut contents = Vec::new();
     for (kind, (name, path)) in configs.chain(secrets) {
-        let number = file::number(kind);
+        let number = kind_number(kind);
         let mut is_used = false;
         for using in &mut options.files {
             if using.kind == number && using.name == *name {
@@ -200,7 +198,7 @@ fn new_contents(
             ))
             .hint(format!("`--{kind}-add {name}` gives it to the service")));
         }
-        let content = file::content(kind, path, invocation)?;
+        let content = secret_content(kind, path, &mut invocation.printer)?;
         contents.push(FileData { kind: number, name: name.clone(), content });
     }
     Ok(contents)

@@ -1,10 +1,9 @@
 //! `--expect-version N`: a change is made only to the version that somebody looked at.
 
+use cluster_client::Error;
+use cluster_compose::values::digits;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::Code;
-
-use crate::error::Error;
-use crate::values::digits;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Expected {

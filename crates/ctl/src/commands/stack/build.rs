@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::Invocation;
+use cluster_client::Error;
+use cluster_compose::stack::{Build, Stack, StackService};
+
 use crate::commands::image::load::put_on_workers;
 use crate::commands::image::source::{self, Builder};
-use crate::error::Error;
-use crate::stack::{Build, Member, Stack};
+use crate::invocation::Invocation;
 
 /// Builds each image once, and gives it to all workers. Its tag tells its content, so that services are updated when
 /// that changes, and only then.
@@ -45,7 +46,7 @@ pub async fn images(stack: &mut Stack, invocation: &mut Invocation) -> Result<()
     Ok(())
 }
 
-fn built_as(member: &Member) -> Option<(String, Build)> {
+fn built_as(member: &StackService) -> Option<(String, Build)> {
     let container = member.spec.task.as_ref()?.container.as_ref()?;
     Some((container.image.clone(), member.build.clone()?))
 }

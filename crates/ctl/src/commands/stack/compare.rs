@@ -2,6 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use cluster_client::Error;
+use cluster_compose::stack::{ExternalKind, Stack, StackService, StoredFile};
+use cluster_compose::values::port::written;
+use cluster_compose::values::secrets::kind_number;
 use cluster_model::files::FileKind;
 use cluster_model::validate;
 use cluster_pb::control::v1::Volume;
@@ -9,11 +13,7 @@ use cluster_pb::types::v1 as pb;
 
 use super::fixed;
 use super::present::{Present, name_of, stack_of};
-use crate::commands::file::number;
 use crate::commands::service::{check as spec, order};
-use crate::error::Error;
-use crate::stack::{ExternalKind, Member, Stack, StoredFile};
-use crate::values::port::written;
 
 /// Refuses what cannot work, so that nothing is changed by half.
 pub fn admit(stack: &Stack, present: &Present) -> Result<(), Error> {
@@ -81,7 +81,7 @@ fn folders_of_nodes(stack: &Stack, present: &Present) -> Option<String> {
 /// Volumes of which each replica has its own part, and that others look into.
 fn data_apart(stack: &Stack, present: &Present) -> Vec<String> {
     let notice = |volume: &Volume| {
-        let uses_it = |member: &&Member| {
+        let uses_it = |member: &&StackService| {
             let container = member.spec.task.as_ref().and_then(|task| task.container.as_ref());
             container.is_some_and(|container| {
                 container.mounts.iter().any(|mount| mount.source == volume.name)
@@ -118,7 +118,7 @@ pub fn check(stack: &Stack) -> Result<(), Error> {
 }
 
 /// Refuses what no manager would take, by the file's own key.
-fn check_spec(member: &Member) -> Result<(), Error> {
+fn check_spec(member: &StackService) -> Result<(), Error> {
     let Some((field, problem)) = spec::problem(&member.spec) else { return Ok(()) };
     /// What Compose calls otherwise.
     const KEYS: [(&str, &str); 8] = [
@@ -152,7 +152,7 @@ fn check_spec(member: &Member) -> Result<(), Error> {
     })
 }
 
-fn admit_service(stack: &Stack, member: &Member, present: &Present) -> Result<(), Error> {
+fn admit_service(stack: &Stack, member: &StackService, present: &Present) -> Result<(), Error> {
     let (place, key) = (&member.place, &member.key);
     check_spec(member)?;
     let name = &member.spec.name;
@@ -183,7 +183,7 @@ pub fn refuse_ports_left_behind(stack: &Stack, present: &Present) -> Result<(), 
 /// A port leads to one service, of the file or of these others.
 fn refuse_taken_ports<'a>(
     stack: &'a Stack,
-    member: &'a Member,
+    member: &'a StackService,
     others: impl Iterator<Item = &'a pb::Service>,
     hint: &str,
 ) -> Result<(), Error> {
@@ -209,7 +209,7 @@ fn refuse_taken_ports<'a>(
 }
 
 /// Nodes that are managers' machines, or others. Returns what to say about it.
-pub fn place_by_role(member: &mut Member, present: &Present) -> Option<String> {
+pub fn place_by_role(member: &mut StackService, present: &Present) -> Option<String> {
     let is_manager = member.beside_managers?;
     match present.machines.with_role(is_manager) {
         Some(constraints) => {
@@ -228,7 +228,7 @@ pub fn place_by_role(member: &mut Member, present: &Present) -> Option<String> {
 /// What a service is to be, with what a deploy leaves as it is: also the version of each file that `is_kept`, and the
 /// order of lists where it says nothing.
 pub fn wanted(
-    member: &Member,
+    member: &StackService,
     existing: Option<&pb::Service>,
     is_kept: impl Fn(&pb::FileUse) -> bool,
 ) -> pb::ServiceSpec {
@@ -262,7 +262,8 @@ pub fn wanted(
 /// Of others the stack says nothing: a service that went back to an earlier one stays with it.
 pub fn is_kept<'a>(stack: &'a Stack, present: &'a Present) -> impl Fn(&pb::FileUse) -> bool + 'a {
     |used| {
-        let is_it = |file: &&StoredFile| (number(file.kind), &file.name) == (used.kind, &used.name);
+        let is_it =
+            |file: &&StoredFile| (kind_number(file.kind), &file.name) == (used.kind, &used.name);
         stack.files.iter().find(is_it).is_none_or(|file| {
             let known = present.file(file.kind, &file.name);
             known.and_then(|known| known.versions.last()) == Some(&used.version)

@@ -1,9 +1,10 @@
 //! `stack config`
 
+use cluster_client::Error;
+
 use super::compare::check;
 use super::files::{Files, refuse_missing};
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -8,6 +8,9 @@ mod steps;
 
 use std::collections::BTreeMap;
 
+use cluster_client::{Client, Error};
+use cluster_compose::stack::{LABEL, Resolve, Stack, StoredFile};
+use cluster_compose::values::secrets::kind_number;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::Code;
@@ -18,13 +21,10 @@ use super::files::{Files, refuse_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
 use super::rm::is_gone;
 use super::{build, forecast};
-use crate::Invocation;
-use crate::client::Client;
-use crate::commands::file::number;
 use crate::commands::service::converge::Patience;
 use crate::commands::service::dry_run::{self, DryRun};
-use crate::error::Error;
-use crate::stack::{LABEL, Resolve, Stack, StoredFile};
+use crate::flags;
+use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -48,7 +48,7 @@ pub struct Args {
 
     /// When to look up what an image's tag leads to: at each deploy, for a new or changed image, or never. A service's
     /// `pull_policy` may ask for less
-    #[arg(long, value_name = "WHEN", default_value = "always")]
+    #[arg(long, value_name = "WHEN", default_value = "always", value_parser = flags::resolve())]
     resolve_image: Resolve,
 
     /// Send this machine's Docker logins for the images' registries to the workers that pull them
@@ -151,7 +151,7 @@ async fn store_files(
     let mut versions = BTreeMap::new();
     for file in &stack.files {
         let StoredFile { kind, name, content, template, place } = file.clone();
-        let (word, number) = (kind.name(), number(kind));
+        let (word, number) = (kind.name(), kind_number(kind));
         let explain =
             |error: Error| Error { message: format!("{place}: {word} {name}: {error}"), ..error };
         let known = present.file(kind, &name).and_then(|known| known.versions.last());

@@ -1,5 +1,7 @@
 //! `stack diff [STACK]`
 
+use cluster_client::Error;
+use cluster_client::view::ServiceView;
 use cluster_model::files::FileKind;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
@@ -8,11 +10,9 @@ use serde::Serialize;
 use super::compare::{admit, gone, is_kept, notices, place_by_role, wanted};
 use super::files::{Files, warn_of_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
-use crate::Invocation;
 use crate::commands::service::diff::{Difference, differences};
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Table};
-use crate::view::ServiceView;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -33,7 +33,7 @@ pub struct Args {
 }
 
 #[derive(Serialize)]
-struct View {
+struct StackDiffView {
     stack: String,
     changes: Vec<ChangeView>,
 }
@@ -98,7 +98,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         let action = if args.prune { "remove" } else { "leave" };
         note("service", name_of(service), action, Vec::new());
     }
-    let view = View { stack: stack.name.clone(), changes };
+    let view = StackDiffView { stack: stack.name.clone(), changes };
     let printer = &mut invocation.printer;
     unseen_secrets(&stack, &present).iter().for_each(|line| printer.say(line));
     if args.output == Format::Json {

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use cluster_client::Error;
+use cluster_compose::stack::{self, Notice, Stack, Surroundings};
 use cluster_compose::{
-    Loaded, Node, Outside, Place, Problem, Source, Unset, keep_services, load, read_env_file,
+    Loaded, Node, Outside, Problem, Source, SourcePlace, Unset, keep_services, load, read_env_file,
 };
 use cluster_model::validate;
 
 use super::present::Present;
-use crate::Invocation;
-use crate::error::Error;
-use crate::stack::{self, Notice, Stack, Surroundings};
+use crate::invocation::Invocation;
 
 /// In the order in which Compose looks for them; each may have a second one on top.
 const NAMES: [&str; 4] =
@@ -140,7 +140,7 @@ impl Files {
                 read_env_file(&text, &known)
                     .map_err(|(line, problem)| Error::usage(format!("{shown}:{line}: {problem}")))?
             };
-            let place = |line| Place { file: shown.to_string().into(), line };
+            let place = |line| SourcePlace { file: shown.to_string().into(), line };
             let names = read.unset.into_iter();
             let dollar = Unset::IN_QUOTES;
             unset.extend(names.map(|(line, name)| Unset { name, place: place(line), dollar }));

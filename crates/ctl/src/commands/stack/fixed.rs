@@ -1,5 +1,7 @@
 //! What is there already and cannot be changed, beside what the file wants.
 
+use cluster_client::Error;
+use cluster_compose::stack::{Stack, StackService, Until};
 use cluster_model::volume::{Per, VolumeSpec};
 use cluster_pb::control::v1::{CreateNetworkRequest, Network};
 use cluster_pb::types::v1 as pb;
@@ -7,8 +9,6 @@ use cluster_pb::types::v1::service_spec::Mode;
 use cluster_wire::spec::volume_spec_from_pb;
 
 use super::present::{Present, is_of};
-use crate::error::Error;
-use crate::stack::{Member, Stack, Until};
 use crate::text::bytes;
 
 /// Refused is what would give services less protection than the file says, or other data or contents.
@@ -160,10 +160,10 @@ pub fn mode(spec: &pb::ServiceSpec) -> Mode {
 
 /// Says so of services, and why: perhaps nobody meant it.
 pub fn made_anew(stack: &Stack, present: &Present) -> Vec<String> {
-    let notice = |member: &Member| {
+    let notice = |member: &StackService| {
         let existing = present.service(&member.spec.name)?;
         is_made_anew(existing, &member.spec).then(|| {
-            let waits = |other: &&Member| {
+            let waits = |other: &&StackService| {
                 other.after.iter().any(|on| on.on == member.key && on.until == Until::Completed)
             };
             let was_job = matches!(
@@ -196,7 +196,7 @@ pub fn made_anew(stack: &Stack, present: &Present) -> Vec<String> {
 /// each slot.
 fn begins_empty<'a>(
     existing: &pb::Service,
-    member: &Member,
+    member: &StackService,
     present: &'a Present,
 ) -> Option<&'a str> {
     let was_global = existing.spec.as_ref().map(mode).is_some_and(is_global);

@@ -1,5 +1,6 @@
 //! A deploy as changes that managers can plan without doing them.
 
+use cluster_compose::stack::{ExternalKind, Stack};
 use cluster_model::files::FileKind;
 use cluster_model::network::is_reserved;
 use cluster_pb::control::v1 as control;
@@ -10,7 +11,6 @@ use super::compare::{gone, is_kept, wanted};
 use super::fixed::is_made_anew;
 use super::present::Present;
 use crate::commands::service::check;
-use crate::stack::{ExternalKind, Stack};
 
 /// What a deploy would ask of the managers, but for removals and what they make room for: earlier releases cannot plan
 /// those. Networks and files that are not there yet have no say in it; for configs that are about to change, services get

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use cluster_client::{Client, Error};
 use cluster_model::spec::{Check, Probe};
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 
 use super::show::is_complete;
-use crate::client::Client;
-use crate::error::Error;
 
 /// A program that failed before and began so recently may fail again.
 const RECENT_MS: u64 = 60_000;

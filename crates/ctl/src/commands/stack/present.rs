@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use cluster_client::{Client, Error};
+use cluster_compose::stack::{ExternalKind, LABEL, Stack, StoredFile as StackFile};
+use cluster_compose::values::secrets::kind_number;
 use cluster_model::files::FileKind;
 use cluster_pb::control::v1::{
     ListFilesRequest, ListNetworksRequest, ListVolumesRequest, Network, ReadConfigRequest,
@@ -9,13 +12,7 @@ use cluster_pb::control::v1::{
 };
 use cluster_pb::types::v1::Service;
 
-use crate::client::Client;
-use crate::commands::file::number;
-use crate::commands::node::ls::all as nodes;
-use crate::commands::service::ls::all as services;
-use crate::error::Error;
 use crate::machines::Machines;
-use crate::stack::{ExternalKind, LABEL, Stack, StoredFile as StackFile};
 
 pub struct Present {
     pub services: Vec<Service>,
@@ -29,11 +26,11 @@ pub struct Present {
 impl Present {
     pub async fn read(client: &mut Client, stale: bool) -> Result<Self, Error> {
         let files = async |client: &mut Client, kind| {
-            let request = ListFilesRequest { stale, kind: number(kind) };
+            let request = ListFilesRequest { stale, kind: kind_number(kind) };
             client.list_files(request).await.map(|answer| answer.files)
         };
         Ok(Self {
-            services: services(client, stale).await?,
+            services: client.all_services(stale).await?,
             networks: client.list_networks(ListNetworksRequest { stale }).await?.networks,
             volumes: client
                 .list_volumes(ListVolumesRequest { stale, ..Default::default() })
@@ -41,7 +38,7 @@ impl Present {
                 .volumes,
             secrets: files(client, FileKind::Secret).await?,
             configs: files(client, FileKind::Config).await?,
-            machines: Machines::of(nodes(client, stale).await?),
+            machines: Machines::of(client.all_nodes(stale).await?),
         })
     }
 
@@ -85,7 +82,7 @@ pub async fn changed_configs(
         }
         let request = ReadConfigRequest { name: file.name.clone(), version: 0 };
         if client.read_config(request).await?.content != file.content {
-            changed.push((number(file.kind), file.name.clone()));
+            changed.push((kind_number(file.kind), file.name.clone()));
         }
     }
     Ok(changed)

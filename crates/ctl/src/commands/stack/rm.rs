@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_client::{Client, Error};
+use cluster_compose::values::secrets::kind_number;
 use cluster_model::files::FileKind;
 use cluster_pb::control::v1::{
     Network, RemoveFileRequest, RemoveNetworkRequest, RemoveServiceRequest,
@@ -10,11 +12,7 @@ use cluster_wire::Code;
 
 use super::present::{Present, is_of, name_of, stack_of};
 use super::show::unknown;
-use crate::Invocation;
-use crate::client::Client;
-use crate::commands::file::number;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 
 /// Longer than tasks get to end, unless their service says more.
 const ENDING_MAX: Duration = Duration::from_secs(30);
@@ -56,7 +54,7 @@ async fn remove(
     for (kind, files) in files {
         for file in files.iter().filter(|file| is_of(stack, &file.labels)) {
             let request = RemoveFileRequest {
-                kind: number(kind),
+                kind: kind_number(kind),
                 name: file.name.clone(),
                 ..Default::default()
             };

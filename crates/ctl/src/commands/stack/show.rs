@@ -2,17 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use cluster_client::Error;
+use cluster_client::view::ServiceView;
 use cluster_pb::types::v1::Service;
 use serde::Serialize;
 
 use super::present::{Present, is_of, stack_of};
-use crate::Invocation;
-use crate::commands::service::ls::{self, all};
-use crate::commands::service::{TaskList, in_order, tasks};
-use crate::error::Error;
+use crate::commands::service::{TaskList, in_order, ls};
 use crate::filter::{Key, keep};
+use crate::invocation::Invocation;
 use crate::output::{Choice, Format, Show, Table, pairs};
-use crate::view::ServiceView;
 
 #[derive(Debug, clap::Args)]
 pub struct LsArgs {
@@ -63,7 +62,7 @@ struct StackView {
 const KEYS: &[Key<StackView>] = &[("name", |row, name| row.name.starts_with(name))];
 
 pub async fn ls(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let services = all(&mut invocation.client()?, args.show.stale).await?;
+    let services = invocation.client()?.all_services(args.show.stale).await?;
     let mut stacks: BTreeMap<&str, StackView> = BTreeMap::new();
     for service in &services {
         let Some(name) = stack_of(service) else { continue };
@@ -102,7 +101,7 @@ async fn members(
     stale: bool,
     invocation: &mut Invocation,
 ) -> Result<Vec<Service>, Error> {
-    let mut services = all(&mut invocation.client()?, stale).await?;
+    let mut services = invocation.client()?.all_services(stale).await?;
     services.retain(|service| stack_of(service) == Some(stack));
     match services.is_empty() {
         true => Err(unknown(stack)),
@@ -125,7 +124,7 @@ pub async fn ps(args: &PsArgs, invocation: &mut Invocation) -> Result<(), Error>
     let mut client = invocation.client()?;
     let mut rows = Vec::new();
     for service in services {
-        let tasks = tasks(&mut client, &service.id, "", args.list.show.stale).await?;
+        let tasks = client.all_tasks(&service.id, "", args.list.show.stale).await?;
         rows.extend(in_order(tasks));
     }
     args.list.print(rows, invocation)

@@ -5,6 +5,7 @@ mod anew;
 
 use std::fs;
 
+use cluster_compose::stack::LABEL;
 use cluster_pb::control::v1::{
     CreateNetworkRequest, CreateServiceRequest, CreateServiceResponse, GetServiceResponse, Network,
     RemoveServiceRequest, StoredFile, UpdateServiceRequest, Volume, VolumePart,
@@ -12,7 +13,6 @@ use cluster_pb::control::v1::{
 use cluster_pb::types::v1 as pb;
 use cluster_wire::Failure;
 
-use crate::stack::LABEL;
 use crate::testing::fake::{FakeManager, Script};
 use crate::testing::{self, Ran};
 

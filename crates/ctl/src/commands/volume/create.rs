@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use cluster_client::Error;
+use cluster_compose::values::amount::bytes;
+use cluster_compose::values::label::{Label, label};
+use cluster_compose::values::mount::{PER, option};
 use cluster_pb::control::v1::CreateVolumeRequest;
 use cluster_pb::types::v1::VolumeSpec;
 
-use crate::Invocation;
-use crate::error::Error;
-use crate::values::amount::bytes;
-use crate::values::label::{Label, label};
-use crate::values::mount::{PER, option};
+use crate::invocation::Invocation;
 
 const PERIOD: Duration = Duration::from_millis(300);
 

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_client::Error;
 use cluster_pb::control::v1::{Volume, VolumePart};
 
 use super::all;
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::text::bytes;
 
 const PERIOD: Duration = Duration::from_millis(300);

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_client::{Error, Exit};
 use cluster_pb::control::v1::{MoveVolumeRequest, VolumePart};
 
 use super::{find, part};
-use crate::Invocation;
-use crate::commands::for_each;
 use crate::commands::service::converge::{self, Goal, Patience};
-use crate::error::{Error, Exit};
+use crate::invocation::{Invocation, for_each};
 
 const PERIOD: Duration = Duration::from_millis(300);
 /// Managers may be restarted meanwhile.

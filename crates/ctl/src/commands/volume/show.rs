@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use cluster_client::Error;
 use cluster_pb::control::v1::{Volume, VolumePart};
 use serde::Serialize;
 
 use super::all;
-use crate::Invocation;
-use crate::commands::for_each;
-use crate::error::Error;
+use crate::invocation::{Invocation, for_each};
 use crate::output::{Format, Show, Table, pairs};
 use crate::text::{bytes, moment};
 

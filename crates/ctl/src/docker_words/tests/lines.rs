@@ -1,7 +1,7 @@
 //! Commands of Docker's tutorials, its reference and cheat sheets, without the word `docker`, and the
 //! wanted answer to each.
 
-pub enum Wanted {
+pub enum ExpectedReply {
     Works,
     /// Refused, with these words.
     Names(&'static str),
@@ -9,9 +9,9 @@ pub enum Wanted {
     NotYet,
 }
 
-use Wanted::{Names, NotYet, Works};
+use ExpectedReply::{Names, NotYet, Works};
 
-pub const LINES: &[(&str, Wanted)] = &[
+pub const LINES: &[(&str, ExpectedReply)] = &[
     // Swarm mode's tutorial
     ("swarm init --advertise-addr 192.168.99.100", Names("init --advertise 192.168.99.100`")),
     ("swarm init --advertise-addr eth0:2377", Names("init --advertise IP`")),

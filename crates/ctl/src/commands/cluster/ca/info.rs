@@ -1,10 +1,10 @@
 //! `cluster ca info`
 
+use cluster_client::Error;
 use cluster_pb::control::v1::{CaRotation, GetSecurityRequest, GetSecurityResponse};
 use serde::Serialize;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table, pairs};
 use crate::text::{moment, span};
 
@@ -15,7 +15,7 @@ pub struct Args {
 }
 
 #[derive(Serialize)]
-struct View {
+struct CaView {
     ca_digest: String,
     ca_not_after: u64,
     cert_validity_s: u64,
@@ -64,7 +64,7 @@ impl From<CaRotation> for Rotation {
     }
 }
 
-impl From<GetSecurityResponse> for View {
+impl From<GetSecurityResponse> for CaView {
     fn from(found: GetSecurityResponse) -> Self {
         Self {
             ca_digest: found.ca_digest,
@@ -80,7 +80,7 @@ impl From<GetSecurityResponse> for View {
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let request = GetSecurityRequest { stale: args.show.stale };
-    let view = View::from(invocation.client()?.get_security(request).await?);
+    let view = CaView::from(invocation.client()?.get_security(request).await?);
     if args.show.quiet {
         return invocation.printer.data(&view.ca_digest);
     }

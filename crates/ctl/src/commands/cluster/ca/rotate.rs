@@ -2,17 +2,16 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_client::contexts::ADMIN_FILE;
+use cluster_client::{Client, Error};
+use cluster_compose::values::duration::duration;
 use cluster_identity::{Leaf, now_unix};
 use cluster_pb::control::v1::{
     CaRotation, GetSecurityRequest, ListUsersRequest, RotateCaRequest, User,
 };
 
-use crate::Invocation;
-use crate::client::Client;
 use crate::commands::context::renew::renew;
-use crate::commands::context::revoke::SHARED;
-use crate::error::Error;
-use crate::values::duration::duration;
+use crate::invocation::Invocation;
 
 const LOOK_PERIOD: Duration = Duration::from_millis(300);
 /// Nodes named in a line of progress.
@@ -81,7 +80,7 @@ async fn who_must_renew(client: &mut Client) -> String {
     let users = client.list_users(ListUsersRequest { stale: false }).await;
     let own = Leaf::from_pem(&client.context().chain_pem).ok().and_then(|leaf| leaf.user);
     let is_concerned = |user: &User| {
-        user.name != SHARED && Some(&user.name) != own.as_ref() && user.not_after > now_unix()
+        user.name != ADMIN_FILE && Some(&user.name) != own.as_ref() && user.not_after > now_unix()
     };
     let mut contexts = vec!["copies of admin.json".to_owned()];
     let users = users.map(|answer| answer.users).unwrap_or_default().into_iter();
@@ -158,7 +157,7 @@ mod tests {
         let user =
             |name: &str, not_after| User { name: name.into(), not_after, ..Default::default() };
         let users =
-            vec![user(SHARED, 0), user("anna", u64::MAX), user("ci", u64::MAX), user("old", 2)];
+            vec![user(ADMIN_FILE, 0), user("anna", u64::MAX), user("ci", u64::MAX), user("old", 2)];
         let refused = || {
             let failure = Failure::new(Code::CaNotNow, "not now");
             Script::default().refuse::<RotateCaRequest, RotateCaResponse>(failure)

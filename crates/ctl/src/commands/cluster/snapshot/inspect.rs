@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use cluster_archive::{Header, Member};
+use cluster_client::Error;
 use cluster_identity::CaDigest;
 use cluster_model::{Cluster, State};
 use serde::Serialize;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::{Format, Table, pairs};
 use crate::text::{bytes, moment};
 

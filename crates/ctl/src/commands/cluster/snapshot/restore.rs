@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cluster_client::Error;
 use cluster_setup::address;
 
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 
 const PROGRAM: &str = "cluster-manager";
 

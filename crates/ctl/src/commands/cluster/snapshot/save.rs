@@ -8,13 +8,13 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cluster_client::Error;
 use cluster_pb::control::v1::save_snapshot_response::Part;
 use cluster_pb::control::v1::{SaveSnapshotRequest, SaveSnapshotResponse};
 use tonic::Streaming;
 
 use super::inspect::SnapshotView;
-use crate::Invocation;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::output::Format;
 use crate::text::bytes;
 

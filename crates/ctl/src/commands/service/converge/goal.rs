@@ -2,13 +2,13 @@
 
 use std::cell::Cell;
 
+use cluster_client::Error;
+use cluster_compose::stack::LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
 
-use crate::error::Error;
 use crate::output::Printer;
 use crate::progress::Before;
-use crate::stack::LABEL;
 
 /// What is waited for.
 pub struct Goal {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use cluster_client::Client;
+use cluster_input::quote::one_line;
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::types::v1 as pb;
 
-use crate::Invocation;
-use crate::client::Client;
-use crate::text::one_line;
+use crate::invocation::Invocation;
 
 /// Lines that are shown.
 const LAST_LINES: u64 = 10;

@@ -1,9 +1,8 @@
 //! Options of containers that may come several times.
 
+use cluster_compose::values::container::{capability, host, network, sysctl, tmpfs, ulimit};
+use cluster_compose::values::secrets::{config, secret, variable};
 use cluster_pb::types::v1 as pb;
-
-use crate::values::container::{capability, host, network, sysctl, tmpfs, ulimit};
-use crate::values::file::{config, secret, variable};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Container")]

@@ -5,7 +5,7 @@ use cluster_pb::types::v1::restart_policy::Condition;
 
 use super::*;
 use crate::Cli;
-use crate::cli::Command;
+use crate::commands::Command;
 use crate::commands::service::Verb;
 
 fn spec(words: &[&str]) -> pb::ServiceSpec {

@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use cluster_client::Client;
+use cluster_input::quote::shortened;
 use cluster_pb::control::v1::{ListVolumesRequest, Volume};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::service_spec::Mode;
-
-use crate::client::Client;
-use crate::text::shortened;
 
 /// Characters of a list of slots.
 const SLOTS_SHOWN: usize = 60;

@@ -1,12 +1,12 @@
 //! Options of containers with one value.
 
 use clap::ValueEnum;
+use cluster_compose::values::amount::{bytes, pids};
+use cluster_compose::values::container::{LogOption, log_option};
 use cluster_pb::types::v1 as pb;
 
 use super::put;
-use crate::values::amount::{bytes, pids};
-use crate::values::container::{LogOption, log_option};
-use crate::values::switch::switch;
+use crate::flags::switch;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Container")]

@@ -1,17 +1,17 @@
 //! `--health-…`, `--readiness-…`, `--startup-…`: the three probes.
 
+use cluster_client::Error;
+use cluster_compose::values::duration::{Span, milliseconds, span_above_zero};
+use cluster_compose::values::probe::{ProbeCheck, command, http, retries, tcp};
 use cluster_pb::types::v1 as pb;
 
 use super::put;
-use crate::error::Error;
-use crate::values::duration::{Span, milliseconds, span_above_zero};
-use crate::values::probe::{Wanted, command, http, retries, tcp};
-use crate::values::switch::switch;
+use crate::flags::switch;
 
 /// What was said of one probe.
 struct Given<'a> {
     prefix: &'a str,
-    check: Option<&'a Wanted>,
+    check: Option<&'a ProbeCheck>,
     interval: Option<Span>,
     timeout: Option<Span>,
     retries: Option<u32>,
@@ -22,8 +22,8 @@ struct Given<'a> {
 impl Given<'_> {
     fn apply(&self, probe: &mut Option<pb::Probe>) -> Result<(), Error> {
         match self.check {
-            Some(Wanted(None)) => *probe = None,
-            Some(Wanted(check)) => probe.get_or_insert_default().check.clone_from(check),
+            Some(ProbeCheck(None)) => *probe = None,
+            Some(ProbeCheck(check)) => probe.get_or_insert_default().check.clone_from(check),
             None => {}
         }
         let Some(probe) = probe else { return self.refuse_orphans() };
@@ -81,7 +81,7 @@ macro_rules! probe {
                      if it is a JSON array; exit code 0 is success"
                 )
             )]
-            command: Option<Wanted>,
+            command: Option<ProbeCheck>,
 
             #[arg(
                 id = concat!($prefix, "-http"),
@@ -92,7 +92,7 @@ macro_rules! probe {
                 group = concat!($prefix, "-check"),
                 help = concat!($intro, "GET from the container; a status of 200 to 399 is success")
             )]
-            http: Option<Wanted>,
+            http: Option<ProbeCheck>,
 
             #[arg(
                 id = concat!($prefix, "-tcp"),
@@ -103,7 +103,7 @@ macro_rules! probe {
                 group = concat!($prefix, "-check"),
                 help = concat!($intro, "connect to this port of the container")
             )]
-            tcp: Option<Wanted>,
+            tcp: Option<ProbeCheck>,
 
             #[arg(
                 id = concat!($prefix, "-interval"),

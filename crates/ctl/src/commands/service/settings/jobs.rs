@@ -1,13 +1,13 @@
 //! Jobs and schedules.
 
 use clap::ValueEnum;
+use cluster_client::Error;
+use cluster_compose::values::amount::count;
+use cluster_compose::values::duration::{Span, span, span_above_zero, span_from_zero};
+use cluster_compose::values::schedule::schedule;
 use cluster_pb::types::v1 as pb;
 
 use super::put;
-use crate::error::Error;
-use crate::values::amount::count;
-use crate::values::duration::{Span, span, span_above_zero, span_from_zero};
-use crate::values::schedule::schedule;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Jobs and schedules")]

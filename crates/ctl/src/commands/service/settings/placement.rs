@@ -1,11 +1,11 @@
 //! Where tasks run: what has one value. Lists such as constraints stand with each verb.
 
 use clap::ValueEnum;
+use cluster_compose::values::amount::{count, priority, share};
+use cluster_compose::values::placement::disconnect;
 use cluster_pb::types::v1 as pb;
 
 use super::put;
-use crate::values::amount::{count, priority, share};
-use crate::values::placement::disconnect;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Placement")]

@@ -1,11 +1,11 @@
 //! `--restart-…`: what happens when a task has ended by itself.
 
 use clap::ValueEnum;
+use cluster_compose::values::amount::{Attempts, attempts};
+use cluster_compose::values::duration::{Delay, Span, delay, span, span_above_zero};
 use cluster_pb::types::v1 as pb;
 
 use super::put;
-use crate::values::amount::{Attempts, attempts};
-use crate::values::duration::{Delay, Span, delay, span, span_above_zero};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Restart policy")]

@@ -1,14 +1,14 @@
 //! `--update-…` and `--rollback-…`: how tasks move between revisions.
 
 use clap::ValueEnum;
+use cluster_client::Error;
+use cluster_compose::values::amount::{count, ratio, share};
+use cluster_compose::values::duration::milliseconds;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::update_policy::{FailureAction as WireAction, Order as WireOrder};
 
 use super::put;
-use crate::error::Error;
-use crate::values::amount::{count, ratio, share};
-use crate::values::duration::milliseconds;
-use crate::values::switch::switch;
+use crate::flags::switch;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Order {

@@ -1,14 +1,15 @@
 //! `--…-add` and `--…-rm`: what a service has several of.
 
+use cluster_client::Error;
+use cluster_compose::values::constraint::{constraint, existing, name_in};
+use cluster_compose::values::environment;
+use cluster_compose::values::label::{Label, label};
+use cluster_compose::values::mount::mount;
+use cluster_compose::values::placement::{affinity, anti_affinity, generic, preference};
+use cluster_compose::values::port::{Published, publish, written};
 use cluster_pb::types::v1 as pb;
 
-use crate::error::Error;
-use crate::values::constraint::{constraint, existing, name_in};
-use crate::values::environment;
-use crate::values::label::{Label, label};
-use crate::values::mount::mount;
-use crate::values::placement::{affinity, anti_affinity, generic, preference};
-use crate::values::port::{Published, publish, written};
+use crate::flags;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Lists {
@@ -125,7 +126,7 @@ impl Lists {
         }
         let no_files: [&str; 0] = [];
         let own = |key: &str| std::env::var(key).ok();
-        for pair in environment::collect(&no_files, &self.env_add, own, &mut Vec::new())? {
+        for pair in flags::environment(&no_files, &self.env_add, own, &mut Vec::new())? {
             environment::put(&mut container.env, pair);
         }
         for target in &self.mount_rm {

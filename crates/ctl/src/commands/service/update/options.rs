@@ -1,12 +1,12 @@
 //! `--…-add` and `--…-rm` of options of containers.
 
+use cluster_client::Error;
+use cluster_compose::values::container::{capability, host, network, sysctl, tmpfs, ulimit};
+use cluster_compose::values::secrets::{config, secret, variable};
 use cluster_model::network::{DEFAULT, is_reserved};
 use cluster_pb::types::v1 as pb;
 
 use super::lists::{missing, remove, replace};
-use crate::error::Error;
-use crate::values::container::{capability, host, network, sysctl, tmpfs, ulimit};
-use crate::values::file::{config, secret, variable};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Container")]

@@ -1,10 +1,10 @@
 use clap::Parser;
+use cluster_compose::values::mount::mount;
 
 use super::*;
 use crate::Cli;
-use crate::cli::Command;
+use crate::commands::Command;
 use crate::commands::service::Verb;
-use crate::values::mount::mount;
 
 /// A service with one of each.
 fn before() -> pb::ServiceSpec {

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use cluster_client::Error;
 use cluster_pb::types::v1::Service;
 
 use crate::commands::stack::present::name_of;
-use crate::error::Error;
 
 /// Ids and revisions by name.
 #[derive(Default)]

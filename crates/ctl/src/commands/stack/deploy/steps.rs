@@ -11,16 +11,15 @@ mod write;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use cluster_client::{Client, Error};
+use cluster_compose::stack::{Stack, StackService, Until};
+
 use super::Args;
 use super::left::Left;
-use crate::Invocation;
-use crate::client::Client;
 use crate::commands::service::converge::Goal;
-use crate::commands::service::ls::all as services;
 use crate::commands::stack::present::Present;
-use crate::error::Error;
+use crate::invocation::Invocation;
 use crate::signals::Signals;
-use crate::stack::{Member, Stack, Until};
 
 /// A deploy under way.
 pub struct Deploy<'a> {
@@ -87,7 +86,7 @@ impl<'a> Deploy<'a> {
         self.refuse_overtaken().await.map_err(|error| self.beside_first(error, invocation))
     }
 
-    fn hold(&mut self, member: &Member, invocation: &mut Invocation) {
+    fn hold(&mut self, member: &StackService, invocation: &mut Invocation) {
         let name = &member.spec.name;
         let is_there = self.present.service(name).is_some();
         let left = if is_there { "left as it was" } else { "not created" };
@@ -105,7 +104,7 @@ impl<'a> Deploy<'a> {
     }
 
     async fn refuse_overtaken(&mut self) -> Result<(), Error> {
-        let now = services(&mut self.client, false).await?;
+        let now = self.client.all_services(false).await?;
         self.left.refuse_changed(&now, &self.stack.name)
     }
 }

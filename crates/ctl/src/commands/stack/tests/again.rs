@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cluster_compose::stack::LABEL;
 use cluster_pb::control::v1::{
     CreateNetworkRequest, CreateServiceRequest, CreateServiceResponse, ListServicesRequest,
     ListServicesResponse, ListTasksResponse, SteerRolloutRequest, StoredFile, UpdateServiceRequest,
@@ -12,7 +13,6 @@ use cluster_pb::types::v1 as pb;
 use cluster_wire::{Code, Failure};
 
 use super::{WEB, refuse_new, run, service, specs, stored, with};
-use crate::stack::LABEL;
 use crate::testing::fake::Script;
 
 #[test]

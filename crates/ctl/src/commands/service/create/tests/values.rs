@@ -1,7 +1,8 @@
 //! `values.txt`: what people type, and what it is read as.
 
-use cluster_pb::types::v1::port_spec::Protocol;
 use std::fmt::Write as _;
+
+use cluster_pb::types::v1::port_spec::Protocol;
 
 use super::*;
 

@@ -1,20 +1,20 @@
 //! Waiting for services, until somebody ends that.
 
+use cluster_client::{Error, Exit};
+use cluster_compose::stack::{Dependency, StackService, Until};
 use futures::FutureExt as _;
 use tokio::signal::unix::SignalKind;
 
 use super::Deploy;
-use crate::Invocation;
 use crate::commands::service::converge::{self, End, last_lines};
 use crate::commands::stack::outcome::unhealthy;
-use crate::error::{Error, Exit};
-use crate::stack::{Dependency, Member, Until};
+use crate::invocation::Invocation;
 
 impl Deploy<'_> {
     /// Waits for those that this deploy changed, or that do not run yet: later restarts of a service touch nobody.
     pub(super) async fn meets_dependencies(
         &mut self,
-        member: &Member,
+        member: &StackService,
         invocation: &mut Invocation,
     ) -> Result<bool, Error> {
         let mut needed = member.after.iter().filter(|dependency| dependency.is_required);
@@ -59,7 +59,7 @@ impl Deploy<'_> {
     /// Why what is waited for did not come. An error is what ends the deploy: nobody waits any more, or no manager answers.
     async fn await_dependency(
         &mut self,
-        member: &Member,
+        member: &StackService,
         dependency: &Dependency,
         invocation: &mut Invocation,
     ) -> Result<Option<Error>, Error> {
@@ -106,10 +106,10 @@ impl Deploy<'_> {
     pub async fn finish(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let stack = self.stack;
         let see = format!("see `clusterctl stack ps {}`", stack.name);
-        let is_open = |member: &&Member| {
+        let is_open = |member: &&StackService| {
             self.changed.contains_key(&member.key) && !self.held.contains(&member.key)
         };
-        let open: Vec<&Member> = stack.services.iter().filter(is_open).collect();
+        let open: Vec<&StackService> = stack.services.iter().filter(is_open).collect();
         let is_detached = self.args.patience.is_detached();
         let signal = if is_detached { None } else { self.asked_to_end() };
         if is_detached || signal.is_some() {

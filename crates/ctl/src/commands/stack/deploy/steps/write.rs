@@ -2,6 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_client::{Error, Exit};
+use cluster_compose::stack::{Resolve, StackService, StoredFile};
+use cluster_compose::values::secrets::kind_number;
 use cluster_model::registry::repository;
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::forecast_request::Change;
@@ -9,11 +12,8 @@ use cluster_pb::types::v1 as pb;
 use cluster_wire::Code;
 
 use super::Deploy;
-use crate::Invocation;
-use crate::commands::file::number;
 use crate::commands::service::check;
 use crate::commands::service::converge::{self, Goal};
-use crate::commands::service::ls::all as services;
 use crate::commands::service::registry::{RegistryArgs, warn};
 use crate::commands::stack::compare::wanted;
 use crate::commands::stack::deploy::left::overtaken;
@@ -21,8 +21,7 @@ use crate::commands::stack::fixed::is_made_anew;
 use crate::commands::stack::outcome::{has_ended, has_failed, is_paused, is_well, time_of_check};
 use crate::commands::stack::present::{Present, name_of, stack_of};
 use crate::docker_config;
-use crate::error::{Error, Exit};
-use crate::stack::{Member, Resolve, StoredFile};
+use crate::invocation::Invocation;
 
 /// So often a service may change between reading and writing it.
 const CONFLICTS_MAX: u32 = 5;
@@ -34,7 +33,7 @@ impl Deploy<'_> {
     /// Writes the service as the file has it, also if somebody else changes it at this moment.
     pub(super) async fn write(
         &mut self,
-        member: &Member,
+        member: &StackService,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         let mut existing = self.present.service(&member.spec.name).cloned();
@@ -44,7 +43,7 @@ impl Deploy<'_> {
                 Err(error) if is_conflict(&error) => error,
                 done => return done,
             };
-            let now = services(&mut self.client, false).await?;
+            let now = self.client.all_services(false).await?;
             self.left.refuse_changed(&now, &self.stack.name)?;
             existing = now.into_iter().find(|service| name_of(service) == member.spec.name);
             let is_ours = |service: &pb::Service| stack_of(service) == Some(&self.stack.name);
@@ -66,7 +65,7 @@ impl Deploy<'_> {
         let present = Present::read(&mut self.client, false).await?;
         let is_newer = |file: &&StoredFile| {
             let newest = present.file(file.kind, &file.name).and_then(|file| file.versions.last());
-            newest > self.versions.get(&(number(file.kind), file.name.clone()))
+            newest > self.versions.get(&(kind_number(file.kind), file.name.clone()))
         };
         Ok(match self.stack.files.iter().find(is_newer) {
             Some(file) => {
@@ -79,7 +78,7 @@ impl Deploy<'_> {
 
     async fn write_beside(
         &mut self,
-        member: &Member,
+        member: &StackService,
         existing: Option<pb::Service>,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
@@ -233,7 +232,7 @@ impl Deploy<'_> {
         }
     }
 
-    fn await_later(&mut self, member: &Member, goal: Goal, since: Instant) {
+    fn await_later(&mut self, member: &StackService, goal: Goal, since: Instant) {
         self.checked.insert(member.key.clone(), time_of_check(&member.spec));
         let goal = if member.may_end() { goal.that_may_end() } else { goal };
         self.changed.insert(member.key.clone(), (goal, since));
@@ -242,7 +241,7 @@ impl Deploy<'_> {
     /// There is nothing to change. What does not run yet, perhaps since an earlier deploy, is waited for all the same.
     async fn leave(
         &mut self,
-        member: &Member,
+        member: &StackService,
         service: &pb::Service,
         version: u64,
         warnings: Vec<String>,
@@ -285,7 +284,7 @@ impl Deploy<'_> {
     }
 
     /// Files have the version that this deploy stored, and no later one of somebody else.
-    fn wanted(&self, member: &Member, existing: Option<&pb::Service>) -> pb::ServiceSpec {
+    fn wanted(&self, member: &StackService, existing: Option<&pb::Service>) -> pb::ServiceSpec {
         let newest = |used: &pb::FileUse| self.versions.get(&(used.kind, used.name.clone()));
         let mut spec = wanted(member, existing, |used| {
             newest(used).is_none_or(|newest| *newest == used.version)

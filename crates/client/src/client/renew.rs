@@ -1,0 +1,139 @@
+//! A fresh certificate for a context, from a manager that still knows the present one.
+
+use std::time::Duration;
+
+use cluster_identity::{Context, Identity, KeyAndCsr, Leaf, now_unix, renew_at};
+use cluster_pb::ca::v1::RenewRequest;
+use cluster_pb::ca::v1::ca_client::CaClient;
+
+use super::Client;
+use crate::contexts;
+use crate::error::Error;
+
+/// The bound on an automatic renewal; the next client tries again.
+const AUTOMATIC_MAX: Duration = Duration::from_secs(2);
+
+impl Client {
+    /// Returns the context with a new key and certificate, and with the current CAs.
+    pub async fn renew(&mut self, context: &Context) -> Result<Context, Error> {
+        let key = KeyAndCsr::generate().map_err(|error| Error::caused(&error))?;
+        let request = RenewRequest { csr_der: key.csr_pem.clone().into_bytes() };
+        let (_, channel) = self.dial().await?;
+        let mut ca = CaClient::new(channel);
+        let asked = tokio::time::timeout(self.timeout, ca.renew(request)).await;
+        let response = asked
+            .map_err(|_| Error::timed_out("no manager renewed the certificate in time"))?
+            .map_err(|status| Error::from_status(&status))?
+            .into_inner();
+        let identity = Identity::new(response.chain, key.key_pem, response.ca)
+            .map_err(|error| Error::caused(&error))?;
+        let fresh = Context::new(&context.name, context.managers.clone(), &identity)
+            .map_err(|error| Error::caused(&error))?;
+        Ok(Context { learned: context.learned.clone(), ..fresh })
+    }
+
+    /// Renews a stored context once half of its certificate's life is over, so that occasional use is enough to keep
+    /// access to the cluster. A failure does not affect the request.
+    pub(super) async fn keep_fresh(&mut self) {
+        let Some(file) = self.file.clone() else { return };
+        if std::mem::replace(&mut self.checked_expiry, true) || !is_due(&self.context) {
+            return;
+        }
+        let before = self.context.clone();
+        if let Ok(Ok(fresh)) = tokio::time::timeout(AUTOMATIC_MAX, self.renew(&before)).await {
+            contexts::keep_renewed(&file, &before, fresh);
+        }
+    }
+}
+
+/// Half of the certificate's life is over.
+fn is_due(context: &Context) -> bool {
+    let leaf = Leaf::from_pem(&context.chain_pem);
+    leaf.is_ok_and(|leaf| now_unix() >= renew_at(leaf.not_before, leaf.not_after, 0.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_identity::{Ca, Protocol, Role, Subject, TlsIdentity, TlsServer, serve_tls};
+    use cluster_pb::ca::v1 as pb;
+    use cluster_pb::ca::v1::ca_server::{Ca as CaRpc, CaServer};
+    use tokio::net::TcpListener;
+    use tonic::transport::Server;
+    use tonic::{Request, Response, Status};
+
+    use super::*;
+    use crate::contexts::Store;
+    use crate::testing::{ca, member};
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn subject(ca: &Ca) -> Subject {
+        let (role, cluster_id) = (Role::Admin, ca.cluster_id().to_owned());
+        Subject { role, node_id: "admin1".into(), cluster_id }
+    }
+
+    /// A manager that renews certificates, and does nothing else.
+    struct Signer(Ca);
+
+    #[tonic::async_trait]
+    impl CaRpc for Signer {
+        async fn renew(
+            &self,
+            request: Request<RenewRequest>,
+        ) -> Result<Response<pb::RenewResponse>, Status> {
+            let csr = request.into_inner().csr_der;
+            let chain = self.0.sign(&csr, &subject(&self.0), now_unix(), 90 * DAY).unwrap();
+            Ok(Response::new(pb::RenewResponse { chain, ca: self.0.cert_pem().to_owned() }))
+        }
+
+        async fn join(
+            &self,
+            _: Request<pb::JoinRequest>,
+        ) -> Result<Response<pb::JoinResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn recover(
+            &self,
+            _: Request<pb::RecoverRequest>,
+        ) -> Result<Response<pb::RenewResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn confirm_trust(
+            &self,
+            _: Request<pb::ConfirmTrustRequest>,
+        ) -> Result<Response<pb::ConfirmTrustResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_context_in_use_is_renewed_from_half_of_its_life_on() -> Result<(), Error> {
+        let authority = ca("c1");
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::at(folder.path());
+        let identity = TlsIdentity::new(member(&authority, Role::Manager, "m1")).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let incoming = serve_tls(listener, TlsServer::new(&identity, Protocol::Grpc));
+        let signer = Ca::from_pem(authority.cert_pem(), authority.key_pem()).unwrap();
+        let server = Server::builder().add_service(CaServer::new(Signer(signer)));
+        tokio::spawn(server.serve_with_incoming(incoming));
+        for (name, age, is_renewed) in [("young", 40, false), ("old", 50, true)] {
+            let made = now_unix() - age * DAY.as_secs();
+            let user = authority.issue(&subject(&authority), made, 90 * DAY).unwrap();
+            let context = Context::new(name, vec![address.clone()], &user).unwrap();
+            store.save(&context, false)?;
+            let mut client = Client::new(&context, Duration::from_secs(10))?;
+            client.keep_fresh().await;
+            assert_eq!(store.load(name)?.chain_pem, context.chain_pem, "not ours to change");
+            client.file = Some(store.path(name));
+            client.keep_fresh().await;
+            let kept = store.load(name)?;
+            assert_eq!(kept.chain_pem != context.chain_pem, is_renewed, "{name}");
+            assert!(!is_due(&kept));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,294 @@
+//! What a Compose file asks of a cluster, as values: services, networks, secrets and configs.
+//!
+//! *Flow.* [`crate::load`] has read the files into one tree; [`read`] goes through its keys, of which none is
+//! dropped in silence: it is honoured, or told in `notices`, or refused with its line. `beside` sends files along
+//! that lie beside the Compose file. What the cluster has already is compared by `clusterctl`.
+
+mod addresses;
+mod beside;
+mod container;
+mod deploy;
+mod ends;
+mod environment;
+mod folders;
+mod gpus;
+mod health;
+mod keys;
+mod link;
+mod mounts;
+mod networks;
+mod objects;
+mod order;
+mod part;
+mod secrets;
+mod service;
+mod shared;
+mod templates;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use cluster_model::files::FileKind;
+use cluster_pb::control::v1::CreateNetworkRequest;
+use cluster_pb::types::v1 as pb;
+
+use self::objects::Objects;
+use self::part::{Part, unknown};
+use crate::{Node, Problem, SourcePlace};
+
+/// The label that says which stack an object belongs to, as Docker has it.
+pub const LABEL: &str = "com.docker.stack.namespace";
+const KEYS: [&str; 8] =
+    ["services", "networks", "volumes", "secrets", "configs", "models", "name", "version"];
+
+/// Workers say so that were started with `--allow-privileged`; others refuse such tasks.
+const PRIVILEGED: &str = "engine.labels.privileged exists";
+
+#[derive(Debug)]
+pub struct Stack {
+    pub name: String,
+    /// Each after those that it depends on.
+    pub services: Vec<StackService>,
+    pub networks: Vec<CreateNetworkRequest>,
+    pub files: Vec<StoredFile>,
+    pub externals: Vec<External>,
+    /// Names of services that the file has, and that their profiles leave out.
+    pub left_out: Vec<String>,
+    pub notices: Vec<Notice>,
+    /// What the stack needs to run and what is not here, such as a file.
+    pub missing: Vec<Problem>,
+}
+
+/// What is done otherwise than the file says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notice {
+    /// Line and key; empty for the whole file.
+    pub at: String,
+    pub effect: String,
+}
+
+/// A service of the stack.
+#[derive(Clone, Debug)]
+pub struct StackService {
+    /// Its key in the file.
+    pub key: String,
+    pub place: SourcePlace,
+    /// Where its keys are.
+    pub keys: Vec<(String, SourcePlace)>,
+    pub spec: pb::ServiceSpec,
+    /// Otherwise it keeps the number that it has.
+    pub has_replicas: bool,
+    /// What has to be the case before it starts.
+    pub after: Vec<Dependency>,
+    /// Whether it wants nodes that managers run on, or others.
+    pub beside_managers: Option<bool>,
+    /// Its image is built first.
+    pub build: Option<Build>,
+    /// As the file says; none: as the command does.
+    pub resolve: Option<Resolve>,
+}
+
+/// When it is looked up what an image's tag leads to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resolve {
+    Always,
+    Changed,
+    Never,
+}
+
+/// How an image is built.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Build {
+    /// A folder of this machine, or an address that the building program knows.
+    pub context: String,
+    pub dockerfile: Option<String>,
+    /// The text itself, in place of a file.
+    pub inline: Option<String>,
+    /// NAME=PATH of further folders that it copies from.
+    pub contexts: Vec<String>,
+    pub target: Option<String>,
+    /// KEY=VALUE
+    pub args: Vec<String>,
+}
+
+impl StackService {
+    pub fn is_job(&self) -> bool {
+        use pb::service_spec::Mode;
+        matches!(self.spec.mode(), Mode::ReplicatedJob | Mode::GlobalJob)
+    }
+
+    pub fn is_global(&self) -> bool {
+        use pb::service_spec::Mode;
+        matches!(self.spec.mode(), Mode::Global | Mode::GlobalJob)
+    }
+
+    /// It is no job as far as anybody can tell, but need not run for ever.
+    pub fn may_end(&self) -> bool {
+        use pb::restart_policy::Condition;
+        let restart = self.spec.task.as_ref().and_then(|task| task.restart).unwrap_or_default();
+        !self.is_job() && matches!(restart.condition(), Condition::OnFailure | Condition::None)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dependency {
+    /// A key in the file.
+    pub on: String,
+    pub until: Until,
+    /// Otherwise the service starts also without it.
+    pub is_required: bool,
+}
+
+impl Dependency {
+    /// On a service whose program has to run.
+    pub fn on_start_of(key: &str) -> Self {
+        Self { on: key.to_owned(), until: Until::Started, is_required: true }
+    }
+}
+
+/// What a service waits for, as Compose's conditions have it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Until {
+    /// Its program has begun, whatever becomes of it.
+    Started,
+    Healthy,
+    Completed,
+}
+
+/// A secret or config that the file brings with it.
+#[derive(Clone, Debug)]
+pub struct StoredFile {
+    pub kind: FileKind,
+    pub name: String,
+    pub content: Vec<u8>,
+    pub template: bool,
+    pub place: SourcePlace,
+}
+
+/// What has to be there already.
+#[derive(Clone, Debug)]
+pub struct External {
+    pub kind: ExternalKind,
+    pub name: String,
+    pub place: SourcePlace,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExternalKind {
+    Network,
+    Volume,
+    File(FileKind),
+}
+
+/// What lies outside of the tree.
+pub struct Surroundings<'a> {
+    /// The stack's name.
+    pub name: &'a str,
+    /// The folder that paths count from.
+    pub folder: &'a Path,
+    pub variables: &'a dyn Fn(&str) -> Option<String>,
+    pub profiles: &'a [String],
+    /// Images that the file says how to build are built.
+    pub builds: bool,
+    /// Those that the cluster has, as far as it was asked.
+    pub volumes: &'a BTreeSet<String>,
+}
+
+/// The tree as what it asks for.
+pub fn read(root: &Node, around: &Surroundings<'_>) -> Result<Stack, Problem> {
+    let whole = Part::whole(root);
+    let mut notices = Vec::new();
+    for (key, part) in whole.entries()? {
+        if KEYS.contains(&key) {
+            continue;
+        }
+        let is_service = part.get("image").or(part.get("build")).is_some();
+        if key == "jobs" {
+            return Err(part.refuse("write each as a service with `restart: \"no\"`"));
+        }
+        return Err(match whole.get("services") {
+            None if is_service => part.refuse(
+                "is a service as the first Compose files had them; put all services below a line `services:`",
+            ),
+            _ => unknown(&part, &KEYS),
+        });
+    }
+    let Some(services) = whole.get("services") else {
+        return Err(root.problem("has no `services:`, so there is nothing to run"));
+    };
+    let chosen = chosen(&services, around.profiles, &mut notices)?;
+    let mut objects = Objects::new(&whole, around);
+    let mut members = Vec::new();
+    for (key, part) in &chosen {
+        let mut member = service::read(key, part, &mut objects, &mut notices)?;
+        let task = member.spec.task.get_or_insert_default();
+        let container = task.container.get_or_insert_default();
+        addresses::replace(&services, part, container, &mut notices);
+        let devices = gpus::read(part, &mut notices)?;
+        task.constraints.extend(gpus::constraints(&devices));
+        let options = container.options.get_or_insert_default();
+        options.devices.extend(devices);
+        if options.privileged {
+            task.constraints.push(PRIVILEGED.to_owned());
+        }
+        members.push(member);
+    }
+    link::link(&services, &chosen, &mut members)?;
+    notices.extend(mounts::of_several(&chosen));
+    ends::decide(&chosen, &mut members, &mut notices);
+    notices.extend(shared::decide(&chosen, &mut members, around.volumes));
+    let missing = objects.missing();
+    let is_out = |key: &&str| chosen.iter().all(|(chosen, _)| chosen != key);
+    let keys = services.services()?.into_iter().map(|(key, _)| key);
+    let left_out = keys.filter(is_out).map(|key| objects.own_name(key)).collect();
+    let (networks, mut files, externals) = objects.used(&mut notices)?;
+    templates::name_files(&mut files, &members)?;
+    let services = order::by_dependency(members)?;
+    Ok(Stack {
+        name: around.name.to_owned(),
+        services,
+        networks,
+        files,
+        externals,
+        left_out,
+        notices,
+        missing,
+    })
+}
+
+/// The services that run always, and those of the chosen profiles.
+fn chosen<'a>(
+    services: &Part<'a>,
+    profiles: &[String],
+    notices: &mut Vec<Notice>,
+) -> Result<Vec<(&'a str, Part<'a>)>, Problem> {
+    let (mut chosen, mut out, mut of) = (Vec::new(), Vec::new(), Vec::new());
+    for (key, part) in services.services()? {
+        let own = match part.get("profiles") {
+            Some(own) => own.texts()?,
+            None => Vec::new(),
+        };
+        let is_wanted = |own: &String| profiles.iter().any(|wanted| wanted == own || wanted == "*");
+        if own.is_empty() || own.iter().any(is_wanted) {
+            chosen.push((key, part));
+        } else {
+            out.push(key);
+            of.extend(own);
+        }
+    }
+    if !out.is_empty() {
+        of.sort();
+        of.dedup();
+        let out = out.join(", ");
+        let way_in = match of.as_slice() {
+            [one] => format!("--profile {one} adds them"),
+            several => format!("--profile NAME adds those of {}", several.join(", ")),
+        };
+        let effect = format!("left out for their profiles: {out}; {way_in}");
+        notices.push(Notice { at: String::new(), effect });
+    }
+    Ok(chosen)
+}
+
+#[cfg(test)]
+mod tests;

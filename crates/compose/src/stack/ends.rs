@@ -1,0 +1,40 @@
+//! What follows when a container has ended by itself: which services are jobs, and which may end although they are
+//! none. Known once all services are read, since others may wait for an end.
+
+use cluster_pb::types::v1::restart_policy::Condition;
+
+use super::part::Part;
+use super::{Notice, StackService, deploy};
+
+pub fn decide(
+    chosen: &[(&str, Part<'_>)],
+    members: &mut [StackService],
+    notices: &mut Vec<Notice>,
+) {
+    for (key, part) in chosen {
+        let is_awaited = members.iter().any(|member| member.after.iter().any(|on| on.on == *key));
+        let Some(member) = members.iter_mut().find(|member| member.key == *key) else { continue };
+        let serves =
+            is_awaited || part.get("healthcheck").is_some() || !member.spec.ports.is_empty();
+        let is_job = member.is_job();
+        let restart = member.spec.task.get_or_insert_default().restart.get_or_insert_default();
+        match restart.condition() {
+            Condition::OnFailure => {}
+            // Jobs do not start again after they have done their work.
+            _ if is_job => restart.condition = Condition::None.into(),
+            // What is never started again is a job, unless it serves others, as a database for tests does.
+            Condition::None if !serves => deploy::end(&mut member.spec),
+            // Written for one machine: what ended well is not started again. A swarm would do so for ever.
+            Condition::Unspecified if part.get("deploy").is_none() => {
+                restart.condition = Condition::OnFailure.into();
+            }
+            _ => {}
+        }
+        if member.is_job() && !member.spec.ports.is_empty() {
+            member.spec.ports.clear();
+            let ports = part.get("ports").unwrap_or_else(|| part.clone());
+            let effect = "not published: the service has an end, which others wait for";
+            notices.push(ports.notice(effect));
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Variables and labels of a service: `environment`, and files of both.
+
+use std::collections::BTreeMap;
+
+use cluster_pb::types::v1 as pb;
+
+use super::Notice;
+use super::beside::Beside;
+use super::objects::Objects;
+use super::part::Part;
+use crate::values::environment::{key_of, put};
+use crate::values::template;
+use crate::{Meaning, Problem, SourcePlace, Unset, Value, meaning, read_env_file};
+
+/// As Compose has it: without quotes, with variables filled in, also those of the service's `own` environment; the
+/// last file wins.
+pub fn env_files(
+    part: &Part<'_>,
+    own: &BTreeMap<String, Option<String>>,
+    container: &mut pb::ContainerSpec,
+    objects: &Objects<'_>,
+    notices: &mut Vec<Notice>,
+) -> Result<(), Problem> {
+    for item in part.items()? {
+        item.only(&["path", "required", "format"])?;
+        let path = item.get("path").ok_or_else(|| item.refuse("needs `path:`"))?;
+        let is_required =
+            item.get("required").map(|part| part.switch()).transpose()?.unwrap_or(true);
+        let Some(text) = text_of(&path, objects)? else {
+            if is_required {
+                return Err(no_file(&path));
+            }
+            continue;
+        };
+        if item.get("format").is_some_and(|format| format.text().is_ok_and(|text| text == "raw")) {
+            raw_variables(&text).for_each(|line| put(&mut container.env, line));
+            continue;
+        }
+        let known = |name: &str| objects.variable(name).or_else(|| own.get(name)?.clone());
+        for (key, value) in pairs_of(&text, &path, &known, notices)? {
+            if let Some(value) = value.or_else(|| objects.variable(&key)) {
+                put(&mut container.env, format!("{key}={value}"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// `label_file`: written as files of variables are, and known to each other alone. `labels` has the last word.
+pub fn label_files(
+    part: &Part<'_>,
+    container: &mut pb::ContainerSpec,
+    objects: &Objects<'_>,
+    notices: &mut Vec<Notice>,
+) -> Result<(), Problem> {
+    for path in part.items()? {
+        let text = text_of(&path, objects)?.ok_or_else(|| no_file(&path))?;
+        let labels = container.labels.clone();
+        let pairs = pairs_of(&text, &path, &|name| labels.get(name).cloned(), notices)?;
+        let pairs = pairs.into_iter();
+        container.labels.extend(pairs.map(|(key, value)| (key, value.unwrap_or_default())));
+    }
+    Ok(())
+}
+
+fn text_of(path: &Part<'_>, objects: &Objects<'_>) -> Result<Option<String>, Problem> {
+    let Beside::File(file) = objects.look(path.text()?, path)? else { return Ok(None) };
+    let text = cluster_input::text::decode(&file.content);
+    text.map(Some)
+        .map_err(|problem| path.refuse(format!("{}: {problem}", path.text().unwrap_or_default())))
+}
+
+fn no_file(path: &Part<'_>) -> Problem {
+    path.refuse(format!("there is no file `{}`", path.text().unwrap_or_default()))
+}
+
+fn pairs_of(
+    text: &str,
+    path: &Part<'_>,
+    known: &dyn Fn(&str) -> Option<String>,
+    notices: &mut Vec<Notice>,
+) -> Result<Vec<(String, Option<String>)>, Problem> {
+    let place = |line| SourcePlace { file: path.text().unwrap_or_default().into(), line };
+    let read = read_env_file(text, known)
+        .map_err(|(line, problem)| Problem { place: place(line), problem })?;
+    for (line, name) in read.unset {
+        let unset = Unset { name, place: place(line), dollar: Unset::IN_QUOTES };
+        notices.push(Notice { at: unset.place.to_string(), effect: unset.effect() });
+    }
+    Ok(read.pairs)
+}
+
+/// As `docker run` reads them: what is behind the equals sign is the value, whatever it is.
+fn raw_variables(text: &str) -> impl Iterator<Item = String> {
+    let lines = text.lines().map(str::trim_start);
+    lines.filter(|line| !line.starts_with('#') && line.contains('=')).map(str::to_owned)
+}
+
+pub fn environment(
+    part: &Part<'_>,
+    container: &mut pb::ContainerSpec,
+    objects: &Objects<'_>,
+    notices: &mut Vec<Notice>,
+) -> Result<(), Problem> {
+    for (key, part) in part.named()? {
+        if key.is_empty() {
+            continue;
+        }
+        // A key alone takes the value from here, or is not set at all, whatever a file says.
+        let Some(value) = part.printed()?.or_else(|| objects.variable(key)) else {
+            container.env.retain(|pair| key_of(pair) != key);
+            notices.push(
+                part.notice("has no value here, so the container has it only if the image sets it"),
+            );
+            continue;
+        };
+        if let Value::Plain(written) = &part.node.value
+            && *written != value
+        {
+            let what = match meaning(written) {
+                Meaning::Number(_) => "the number ",
+                Meaning::Switch(_) | Meaning::Text => "",
+            };
+            notices.push(part.notice(format!(
+                "`{written}` is read as {what}{value}, as in Compose; put it in quotes to keep the text"
+            )));
+        }
+        notices.extend(template::unknown(&value).map(|problem| part.notice(problem)));
+        put(&mut container.env, format!("{key}={value}"));
+    }
+    Ok(())
+}

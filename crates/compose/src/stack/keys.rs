@@ -1,0 +1,143 @@
+//! Keys of services that change nothing here, and those that nobody knows.
+
+use super::Notice;
+use super::part::{Part, unknown};
+use crate::Problem;
+
+/// Keys that change nothing here, and what that means; nothing is said where it means nothing.
+const IGNORED: [(&str, &str); 36] = [
+    ("annotations", "not honoured: only labels are kept"),
+    ("attach", ""),
+    ("blkio_config", "limits of disk traffic are not honoured"),
+    ("cgroup", "not honoured: each container has its own"),
+    ("cgroup_parent", "not honoured"),
+    ("container_name", ""),
+    ("cpu_count", "not honoured; write `cpus`"),
+    ("cpu_percent", "not honoured; write `cpus`"),
+    ("cpu_period", "not honoured; write `cpus`"),
+    ("cpu_quota", "not honoured; write `cpus`"),
+    ("cpu_rt_period", "not honoured; write `cpus`"),
+    ("cpu_rt_runtime", "not honoured; write `cpus`"),
+    ("cpu_shares", "not honoured; write `cpus`"),
+    ("cpuset", "not honoured: tasks run on any core"),
+    ("develop", ""),
+    ("device_cgroup_rules", "not honoured"),
+    ("domainname", "not honoured"),
+    ("expose", ""),
+    ("gpus", ""),
+    ("isolation", ""),
+    ("mac_address", "not honoured"),
+    ("mem_swappiness", "not honoured"),
+    ("memswap_limit", "not honoured"),
+    ("oom_kill_disable", "not honoured"),
+    ("profiles", ""),
+    ("pull_refresh_after", ""),
+    ("runtime", ""),
+    ("storage_opt", "not honoured"),
+    ("umask", "not honoured; set it in the entrypoint"),
+    ("userns_mode", "not honoured"),
+    ("uts", "not honoured"),
+    ("volume_driver", "not honoured"),
+    ("build", ""),
+    ("external_links", "join the other service's network, and use its name"),
+    ("ipc", "containers share no memory with others; `shm_size` gives more of their own"),
+    ("pid", "containers do not see the processes of others"),
+];
+
+/// Keys that would do harm if they were left out, with the way out.
+const REFUSED: [(&str, &str); 7] = [
+    (
+        "pre_start",
+        "write it as a service, and wait for it in `depends_on` with `condition: service_completed_successfully`",
+    ),
+    ("post_start", "put it into the entrypoint, or into a service with `restart: \"no\"`"),
+    ("pre_stop", "let the program do it when it gets the stop signal"),
+    ("credential_spec", "there are no workers on Windows"),
+    ("use_api_socket", "there is no Docker on the nodes to talk to"),
+    ("models", "run the model as a service of its own"),
+    ("provider", "nothing here makes such a service; name an image that does its work"),
+];
+
+/// All others, for advice on a mistyped one.
+const KEYS: [&str; 52] = [
+    "pull_policy",
+    "image",
+    "command",
+    "entrypoint",
+    "user",
+    "working_dir",
+    "stop_signal",
+    "stop_grace_period",
+    "read_only",
+    "hostname",
+    "labels",
+    "label_file",
+    "init",
+    "stdin_open",
+    "tty",
+    "privileged",
+    "cap_add",
+    "cap_drop",
+    "devices",
+    "dns",
+    "dns_search",
+    "dns_opt",
+    "extra_hosts",
+    "group_add",
+    "tmpfs",
+    "shm_size",
+    "pids_limit",
+    "oom_score_adj",
+    "security_opt",
+    "sysctls",
+    "ulimits",
+    "logging",
+    "environment",
+    "env_file",
+    "ports",
+    "volumes",
+    "secrets",
+    "configs",
+    "networks",
+    "network_mode",
+    "depends_on",
+    "links",
+    "healthcheck",
+    "restart",
+    "deploy",
+    "scale",
+    "platform",
+    "cpus",
+    "mem_limit",
+    "volumes_from",
+    "mem_reservation",
+    "extends",
+];
+
+/// Whether services have such a key.
+pub fn is_known(key: &str) -> bool {
+    KEYS.contains(&key) || IGNORED.iter().any(|(known, _)| *known == key)
+}
+
+/// Refuses a key that Compose does not have, or that nothing can take the place of.
+pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
+    if let Some((_, way_out)) = REFUSED.iter().find(|(known, _)| *known == key) {
+        return Err(part.refuse(format!("cannot be honoured on a cluster; {way_out}")));
+    }
+    let ignored = IGNORED.iter().map(|(known, _)| *known);
+    let refused = REFUSED.iter().map(|(known, _)| *known);
+    let known: Vec<&str> = KEYS.into_iter().chain(ignored).chain(refused).collect();
+    if known.contains(&key) { Ok(()) } else { Err(unknown(part, &known)) }
+}
+
+/// Says what becomes of a key that is not honoured.
+pub fn ignore(key: &str, part: &Part<'_>, notices: &mut Vec<Notice>) {
+    // What every container has anyway.
+    if part.text().is_ok_and(|text| ["private", "shareable"].contains(&text)) {
+        return;
+    }
+    let effect = IGNORED.iter().find(|(known, _)| *known == key).map_or("", |(_, effect)| effect);
+    if !effect.is_empty() {
+        notices.push(part.notice(effect));
+    }
+}

@@ -1,0 +1,398 @@
+//! What services share: networks, volumes, secrets and configs. Only what a service uses is made.
+
+mod networks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use cluster_model::files::FileKind;
+use cluster_model::validate::{self, VOLUME_SIZE_MIN};
+use cluster_pb::control::v1::CreateNetworkRequest;
+use cluster_pb::types::v1 as pb;
+use cluster_wire::spec::volume_spec_from_pb;
+
+use super::beside::{self, Beside, Sent};
+use super::folders::{DataFolder, Folders};
+use super::part::{Part, unknown};
+use super::{External, ExternalKind, LABEL, Notice, StoredFile, Surroundings};
+use crate::values::amount::bytes;
+use crate::{Node, Problem};
+
+/// The longest name that the cluster takes.
+const NAME_MAX: usize = 63;
+
+pub struct Objects<'a> {
+    whole: &'a Part<'a>,
+    around: &'a Surroundings<'a>,
+    networks: BTreeSet<String>,
+    files: Vec<StoredFile>,
+    externals: Vec<External>,
+    /// Names of those that were made of files, by the files' paths.
+    sent: BTreeMap<(FileKind, String), String>,
+    missing: Vec<Problem>,
+    folders: Folders,
+}
+
+/// Everything that services use.
+type Used = (Vec<CreateNetworkRequest>, Vec<StoredFile>, Vec<External>);
+
+impl<'a> Objects<'a> {
+    pub fn new(whole: &'a Part<'a>, around: &'a Surroundings<'a>) -> Self {
+        let mut objects = Self {
+            whole,
+            around,
+            networks: BTreeSet::new(),
+            files: Vec::new(),
+            externals: Vec::new(),
+            sent: BTreeMap::new(),
+            missing: Vec::new(),
+            folders: Folders::default(),
+        };
+        if let Some(services) = whole.get("services") {
+            objects.folders = Folders::of(&services, &objects);
+        }
+        objects
+    }
+
+    pub fn variable(&self, name: &str) -> Option<String> {
+        (self.around.variables)(name)
+    }
+
+    /// Notes what the stack needs to run and what is not here, such as a file. The rest can be looked at without it.
+    pub fn misses(&mut self, problem: Problem) {
+        self.missing.push(problem);
+    }
+
+    /// Where the data of a folder beside the Compose file is kept, if it is a place for data.
+    pub fn data_folder(&self, path: &str) -> Option<DataFolder> {
+        self.folders.find(path)
+    }
+
+    /// Places for data within a folder, by their paths from it, with their volumes.
+    pub fn data_folders_below(&self, path: &str) -> Vec<(String, String)> {
+        self.folders.below(path)
+    }
+
+    /// Whether the cluster has a volume, as far as it was asked.
+    pub fn has_volume(&self, name: &str) -> bool {
+        self.around.volumes.contains(name)
+    }
+
+    /// A path of a mount, from the Compose file on if it leads into its folder: `$PWD/data` is `data`.
+    pub fn relative(&self, path: &str) -> String {
+        let inside = || {
+            let folder = self.around.folder.canonicalize().ok()?;
+            let rest = Path::new(path).strip_prefix(folder).ok()?;
+            Some(format!("./{}", rest.to_str()?))
+        };
+        inside().unwrap_or_else(|| path.to_owned())
+    }
+
+    pub fn missing(&mut self) -> Vec<Problem> {
+        std::mem::take(&mut self.missing)
+    }
+
+    pub fn builds(&self) -> bool {
+        self.around.builds
+    }
+
+    /// A path of the file as this program finds it; addresses stay as they are.
+    pub fn path(&self, path: &str) -> String {
+        match path.contains("://") || path.starts_with("git@") {
+            true => path.to_owned(),
+            false => {
+                beside::place(self.around.folder, path, self.variable("HOME")).display().to_string()
+            }
+        }
+    }
+
+    /// Whether a folder belongs to what a service's image is built from.
+    pub fn is_built_from(&self, service: &str, path: &str) -> bool {
+        let build = self.declared("services", service).and_then(|service| service.get("build"));
+        let Some(build) = build else { return false };
+        let context = build.get("context").and_then(|context| context.text().ok()).unwrap_or(".");
+        // `./src` and `src` are the same, and `.` has all that does not lead out of it.
+        let plain =
+            |path: &str| Path::new(path).strip_prefix(".").map_or(path.into(), PathBuf::from);
+        let (context, path) = (plain(context), plain(path));
+        path.starts_with(&context) && (context.starts_with("..") || !path.starts_with(".."))
+    }
+
+    /// The label that every object of the stack has.
+    pub fn label(&self) -> (String, String) {
+        (LABEL.to_owned(), self.around.name.to_owned())
+    }
+
+    /// Services are found by what follows the stack's name, so nothing is left out of it.
+    pub fn service_name(&self, key: &str) -> String {
+        format!("{}_{key}", self.around.name)
+    }
+
+    /// Of any other object. What would be too long ends with a checksum.
+    pub fn own_name(&self, key: &str) -> String {
+        let name = self.service_name(key);
+        match name.len() > NAME_MAX && name.is_ascii() {
+            true => {
+                let begin = name[..NAME_MAX - 9].trim_end_matches(['-', '.', '_']);
+                format!("{begin}-{:08x}", crc32fast::hash(name.as_bytes()))
+            }
+            false => name,
+        }
+    }
+
+    /// What the top of the file says of an object, also if that is nothing.
+    fn declared(&self, section: &str, key: &str) -> Option<Part<'a>> {
+        let node = self.whole.node.map()?.get(section)?.map()?.get(key)?;
+        Some(Part { path: format!("{section}.{key}"), node })
+    }
+
+    fn needed(&self, section: &str, key: &str, user: &Part<'_>) -> Result<Part<'a>, Problem> {
+        self.declared(section, key).ok_or_else(|| {
+            user.refuse(format!(
+                "names `{key}`, which the file does not have; add it under `{section}:`"
+            ))
+        })
+    }
+
+    /// The cluster's name for an object, and whether others made it.
+    fn name_of(&self, key: &str, declared: &Part<'_>) -> Result<(String, bool), Problem> {
+        let external = declared.get("external").map(|part| part.switch()).transpose()?;
+        let is_external = external.unwrap_or(false);
+        let named = declared.get("name").map(|part| part.text().map(str::to_owned)).transpose()?;
+        let name = match named {
+            Some(name) => name,
+            None if is_external => key.to_owned(),
+            None => self.own_name(key),
+        };
+        Ok((name, is_external))
+    }
+
+    fn external(&mut self, kind: ExternalKind, name: &str, user: &Part<'_>) {
+        if self.externals.iter().all(|known| known.kind != kind || known.name != name) {
+            let place = user.node.place.clone();
+            self.externals.push(External { kind, name: name.to_owned(), place });
+        }
+    }
+
+    /// The name of a volume, and how it is made if there is none yet.
+    pub fn volume(
+        &mut self,
+        key: &str,
+        user: &Part<'_>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<(String, Option<pb::VolumeSpec>), Problem> {
+        let declared = self.needed("volumes", key, user)?;
+        let (name, is_external) = self.name_of(key, &declared)?;
+        if is_external {
+            self.external(ExternalKind::Volume, &name, &declared);
+            return Ok((name, None));
+        }
+        let mut spec = self.own_volume();
+        for (key, part) in declared.entries()? {
+            match key {
+                "name" | "external" => {}
+                "driver" if ["", "local"].contains(&part.text()?) => {}
+                "driver" => {
+                    return Err(part.refuse(format!(
+                        "`{}` is a plugin of Docker; without `driver` the cluster keeps the volume, and \
+                         `driver: local` mounts NFS and others by its `driver_opts`",
+                        part.text()?
+                    )));
+                }
+                "driver_opts" => {
+                    for (key, part) in part.entries()? {
+                        let value = part.text()?;
+                        match (key, bytes(value)) {
+                            ("size", Ok(size)) if size >= VOLUME_SIZE_MIN => spec.size_bytes = size,
+                            // Plugins of Docker count in gigabytes.
+                            ("size", _) => {
+                                notices.push(part.notice(
+                                    "not honoured: write the size with its unit, such as 10G",
+                                ))
+                            }
+                            _ => drop(spec.options.insert(key.to_owned(), value.to_owned())),
+                        }
+                    }
+                }
+                "labels" => {
+                    let labels = part.pairs()?.into_iter();
+                    spec.labels.extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
+                }
+                _ => {
+                    let keys = ["name", "external", "driver", "driver_opts", "labels"];
+                    return Err(unknown(&part, &keys));
+                }
+            }
+        }
+        let is_bound = spec.options.get("o").is_some_and(|options| options.contains("bind"));
+        let device = spec.options.get("device").filter(|path| is_bound && !path.starts_with('/'));
+        if let Some(path) = device {
+            return Err(declared.refuse(format!(
+                "`{path}` is a folder beside this file, which nodes do not have; mount it at the service, as ./data:/data"
+            )));
+        }
+        let checked = volume_spec_from_pb(spec.clone()).map_err(|error| error.to_string());
+        let checked = checked
+            .and_then(|spec| validate::volume(&name, &spec).map_err(|invalid| invalid.to_string()));
+        checked.map_err(|problem| declared.refuse(problem))?;
+        Ok((name, Some(spec)))
+    }
+
+    pub fn own_volume(&self) -> pb::VolumeSpec {
+        pb::VolumeSpec { labels: [self.label()].into(), ..Default::default() }
+    }
+
+    /// The name of a secret or config of the file.
+    pub fn file(&mut self, kind: FileKind, key: &str, user: &Part<'_>) -> Result<String, Problem> {
+        let section = match kind {
+            FileKind::Secret => "secrets",
+            FileKind::Config => "configs",
+        };
+        let declared = self.needed(section, key, user)?;
+        let (name, is_external) = self.name_of(key, &declared)?;
+        if is_external {
+            self.external(ExternalKind::File(kind), &name, &declared);
+            return Ok(name);
+        }
+        if self.files.iter().any(|known| known.kind == kind && known.name == name) {
+            return Ok(name);
+        }
+        let mut content = None;
+        let mut template = false;
+        for (key, part) in declared.entries()? {
+            match key {
+                "name" | "external" | "labels" => {}
+                "file" => content = Some(self.read(kind, &part)?),
+                "content" => content = Some(part.text()?.as_bytes().to_vec()),
+                "environment" => {
+                    let variable = part.text()?;
+                    let value = self.variable(variable);
+                    let value = value
+                        .ok_or_else(|| part.refuse(format!("variable {variable} is not set")))?;
+                    content = Some(value.into_bytes());
+                }
+                "template_driver" if part.text()? == "golang" => template = true,
+                "driver" | "driver_opts" | "template_driver" => {
+                    return Err(
+                        part.refuse("there are no drivers; the cluster stores the content itself")
+                    );
+                }
+                _ => {
+                    let keys = ["file", "content", "environment", "external", "name", "labels"];
+                    return Err(unknown(&part, &keys));
+                }
+            }
+        }
+        let content = content.ok_or_else(|| {
+            declared.refuse(
+                "has no content; write `file: PATH`, or `external: true` if the cluster has it",
+            )
+        })?;
+        let content = match kind {
+            FileKind::Secret if content.is_empty() => {
+                return Err(declared.refuse("what it is made of is empty"));
+            }
+            FileKind::Secret => content,
+            FileKind::Config => of_some_length(content),
+        };
+        // Secrets without placeholders were stored as what they are, and cannot become templates.
+        template &= kind == FileKind::Config || content.windows(2).any(|pair| pair == b"{{");
+        let place = declared.node.place.clone();
+        self.files.push(StoredFile { kind, name: name.clone(), content, template, place });
+        Ok(name)
+    }
+
+    fn read(&mut self, kind: FileKind, part: &Part<'_>) -> Result<Vec<u8>, Problem> {
+        let path = part.text()?;
+        let found = self.look(path, part)?;
+        let Beside::File(Sent { content, .. }) = found else {
+            self.misses(part.refuse(format!("there is no file {path}")));
+            // Only to be looked at.
+            return Ok(vec![b'\n']);
+        };
+        match content.len() > kind.bytes_max() {
+            true => {
+                Err(part.refuse(format!("`{path}` is larger than {} KiB", kind.bytes_max() >> 10)))
+            }
+            false => Ok(content),
+        }
+    }
+
+    pub fn look(&self, path: &str, part: &Part<'_>) -> Result<Beside, Problem> {
+        self.look_without(path, &[], part)
+    }
+
+    /// The same, without the folders in it that other mounts hide.
+    pub fn look_without(
+        &self,
+        path: &str,
+        hidden: &[String],
+        part: &Part<'_>,
+    ) -> Result<Beside, Problem> {
+        let place = beside::place(self.around.folder, path, self.variable("HOME"));
+        beside::look(&place, hidden).map_err(|problem| part.refuse(problem))
+    }
+
+    /// A file that lies beside the Compose file becomes a config or a secret; its name.
+    pub fn send(&mut self, path: &str, kind: FileKind, content: Vec<u8>, node: &Node) -> String {
+        if let Some(name) = self.sent.get(&(kind, path.to_owned())) {
+            return name.clone();
+        }
+        let name = self.unused(path);
+        let place = node.place.clone();
+        let file = StoredFile {
+            kind,
+            name: name.clone(),
+            content: of_some_length(content),
+            template: false,
+            place,
+        };
+        self.files.push(file);
+        self.sent.insert((kind, path.to_owned()), name.clone());
+        name
+    }
+
+    /// A name for the file at a path. Different paths may read the same, and long ones do not fit.
+    fn unused(&self, path: &str) -> String {
+        let (stack, path) = (self.own_name(""), slug(path));
+        let numbered = (1..).map(|number: u32| {
+            let end = if number == 1 { String::new() } else { format!("-{number}") };
+            // The end of a path tells more than its beginning.
+            let room = NAME_MAX.saturating_sub(stack.len() + end.len());
+            let key = path[path.len().saturating_sub(room)..].trim_matches(['-', '.', '_']);
+            format!("{key}{end}")
+        });
+        let is_free = |key: &String| {
+            let name = self.own_name(key);
+            self.declared("configs", key).is_none()
+                && self.files.iter().all(|file| file.name != name)
+        };
+        let key = numbered.take(10_000).find(is_free);
+        self.own_name(&key.unwrap_or(path))
+    }
+
+    pub fn used(self, notices: &mut Vec<Notice>) -> Result<Used, Problem> {
+        let networks = self.networks.iter().map(|key| self.network_request(key, notices));
+        let networks = networks.collect::<Result<_, _>>()?;
+        Ok((networks, self.files, self.externals))
+    }
+}
+
+/// The cluster stores no empty file. To whoever reads one, an empty line says as little.
+fn of_some_length(mut content: Vec<u8>) -> Vec<u8> {
+    if content.is_empty() {
+        content.push(b'\n');
+    }
+    content
+}
+
+/// A path as a part of a name.
+pub fn slug(path: &str) -> String {
+    let good = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
+    let path = path.trim_start_matches(['.', '/', '~']);
+    let slug: String = path.chars().map(good).collect();
+    match slug.trim_matches(['-', '.', '_']) {
+        "" => "files".to_owned(),
+        slug => slug.to_owned(),
+    }
+}

@@ -1,0 +1,113 @@
+//! Volumes of services with several replicas. On one machine they all have the same data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster_model::volume::Per;
+use cluster_pb::types::v1 as pb;
+use cluster_pb::types::v1::mount::Kind;
+
+use super::part::Part;
+use super::{Notice, StackService};
+
+/// Where other services use the data of replicas, there is one folder for all, on one node. Replicas that are alone with
+/// theirs have one each: databases need that.
+/// What the cluster has already stays as it is.
+pub fn decide(
+    chosen: &[(&str, Part<'_>)],
+    members: &mut [StackService],
+    present: &BTreeSet<String>,
+) -> Vec<Notice> {
+    let mut users: BTreeMap<String, Vec<(String, u32)>> = BTreeMap::new();
+    for member in members.iter() {
+        for mount in own_volumes(member) {
+            let user = (member.key.clone(), member.spec.replicas);
+            let known = users.entry(mount.source.clone()).or_default();
+            if !known.contains(&user) {
+                known.push(user);
+            }
+        }
+    }
+    stay_together(members, &users);
+    users.retain(|volume, _| !present.contains(volume));
+    let mut notices = Vec::new();
+    for (volume, users) in users {
+        // Tasks on all nodes each have that of their node.
+        let is_everywhere = |(key, _): &(String, u32)| {
+            members.iter().any(|member| member.key == *key && member.is_global())
+        };
+        if users.iter().any(is_everywhere) {
+            continue;
+        }
+        if users.len() > 1 {
+            share(&volume, members);
+        }
+        let Some((key, _)) = users.iter().find(|(_, replicas)| *replicas > 1) else { continue };
+        let part = chosen.iter().find(|(known, _)| known == key).map(|(_, part)| part);
+        let Some(part) = part.and_then(|part| part.get("volumes")) else { continue };
+        let names: Vec<&str> = users.iter().map(|(key, _)| key.as_str()).collect();
+        notices.push(part.notice(match names.len() {
+            1 => format!(
+                "each replica has data of its own in volume {volume}; `clusterctl volume create --per all {volume}` \
+                 before the first deploy makes one that all share, on one node"
+            ),
+            _ => format!("{} share volume {volume}, and so run on one node", names.join(" and ")),
+        }));
+    }
+    notices
+}
+
+/// Makes a volume one folder for all, from the beginning: replicas that are added later find the data, too.
+fn share(volume: &str, members: &mut [StackService]) {
+    let mounts = members.iter_mut().flat_map(|member| {
+        let container = member.spec.task.as_mut().and_then(|task| task.container.as_mut());
+        container.into_iter().flat_map(|container| &mut container.mounts)
+    });
+    let mounts = mounts.filter(|mount| mount.source == volume);
+    for spec in mounts.filter_map(|mount| mount.volume.as_mut()) {
+        spec.per = Per::All.to_string();
+    }
+}
+
+/// A service that shares one volume with this and one with that other runs only where both are.
+fn stay_together(members: &mut [StackService], users: &BTreeMap<String, Vec<(String, u32)>>) {
+    const STRONGEST: i32 = 100;
+    /// More would say the same.
+    const NEAR_MAX: usize = 16;
+    let shared = users.values().filter(|users| users.len() > 1);
+    let shared: Vec<BTreeSet<&str>> =
+        shared.map(|users| users.iter().map(|(key, _)| key.as_str()).collect()).collect();
+    let mut groups: Vec<(BTreeSet<&str>, usize)> = Vec::new();
+    for keys in shared {
+        let (joined, others): (Vec<_>, Vec<_>) =
+            groups.into_iter().partition(|(group, _)| !group.is_disjoint(&keys));
+        let volumes = 1 + joined.iter().map(|(_, volumes)| volumes).sum::<usize>();
+        let group = joined.into_iter().flat_map(|(group, _)| group).chain(keys).collect();
+        groups = others;
+        groups.push((group, volumes));
+    }
+    let names: BTreeMap<String, String> =
+        members.iter().map(|member| (member.key.clone(), member.spec.name.clone())).collect();
+    // With one volume its home decides.
+    for (group, _) in groups.into_iter().filter(|(_, volumes)| *volumes > 1) {
+        for member in members.iter_mut().filter(|member| group.contains(member.key.as_str())) {
+            let others =
+                group.iter().filter(|key| **key != member.key).filter_map(|key| names.get(*key));
+            let near = others.take(NEAR_MAX).map(|service| pb::Affinity {
+                service: service.clone(),
+                weight: STRONGEST,
+                ..Default::default()
+            });
+            member.spec.task.get_or_insert_default().affinities.extend(near);
+        }
+    }
+}
+
+/// Not those of a server.
+fn own_volumes(member: &StackService) -> impl Iterator<Item = &pb::Mount> {
+    let container = member.spec.task.as_ref().and_then(|task| task.container.as_ref());
+    let mounts = container.into_iter().flat_map(|container| &container.mounts);
+    mounts.filter(|mount| {
+        mount.kind() == Kind::Volume
+            && mount.volume.as_ref().is_some_and(|volume| volume.options.is_empty())
+    })
+}

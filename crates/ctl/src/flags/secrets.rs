@@ -1,0 +1,47 @@
+//! The content of a secret or config, from the file that an argument names.
+
+use std::fs::File;
+use std::io::{IsTerminal as _, Read};
+use std::path::Path;
+
+use cluster_client::Error;
+use cluster_model::files::FileKind;
+
+use crate::output::Printer;
+
+/// The bytes of the file, unchanged; `-` is stdin.
+pub fn secret_content(
+    kind: FileKind,
+    path: &Path,
+    printer: &mut Printer,
+) -> Result<Vec<u8>, Error> {
+    let from: Box<dyn Read> = match path.to_str() {
+        Some("-") => {
+            if std::io::stdin().is_terminal() {
+                printer.say("reading what you type; Ctrl-D ends it");
+            }
+            Box::new(std::io::stdin())
+        }
+        _ => Box::new(File::open(path).map_err(|error| {
+            Error::usage(format!("opening {}", path.display())).cause(error.to_string())
+        })?),
+    };
+    let mut content = Vec::new();
+    let max = kind.bytes_max();
+    // One more, to notice what is too long.
+    from.take(max as u64 + 1).read_to_end(&mut content).map_err(|error| {
+        Error::usage(format!("reading {}", path.display())).cause(error.to_string())
+    })?;
+    if content.is_empty() {
+        return Err(Error::usage(format!("{} is empty", path.display())));
+    }
+    if content.len() > max {
+        let message = format!("{} is larger than {} KiB", path.display(), max >> 10);
+        return Err(Error::usage(message).hint("put large files into the image or a volume"));
+    }
+    let lines = content.iter().filter(|byte| **byte == b'\n').count();
+    if kind == FileKind::Secret && lines == 1 && content.ends_with(b"\n") {
+        printer.say("it ends with a line break, which is stored too; `printf %s TEXT` prints none");
+    }
+    Ok(content)
+}
