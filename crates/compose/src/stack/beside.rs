@@ -44,6 +44,17 @@ impl Sent {
 const PLACEHOLDERS: [&str; 6] =
     [".gitkeep", ".keep", ".gitignore", ".placeholder", ".DS_Store", "Thumbs.db"];
 
+/// Whether a path that leads nowhere was hardly meant as a folder: it has an ending, and not that of `conf.d`.
+pub fn is_file(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or_default().trim_start_matches('.');
+    let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
+    // Folders are called after sites.
+    const DOMAINS: [&str; 6] = ["com", "io", "lan", "local", "net", "org"];
+    ending.len() > 1
+        && ending.chars().all(|c| c.is_ascii_alphabetic())
+        && !DOMAINS.contains(&ending)
+}
+
 /// Where a path of the Compose file leads on this machine.
 pub fn place(folder: &Path, path: &str, home: Option<String>) -> PathBuf {
     match (path.strip_prefix('~'), home) {

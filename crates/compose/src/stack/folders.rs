@@ -12,8 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::beside::Beside;
-use super::mounts::is_file;
+use super::beside::{Beside, is_file};
 use super::objects::Objects;
 use super::part::Part;
 

@@ -44,20 +44,7 @@ pub fn read(
     part.entries()?.iter().try_for_each(|(key, part)| keys::check(key, part))?;
     let (image, build) = image(key, part, objects, notices)?;
     let mut container = pb::ContainerSpec { image, ..Default::default() };
-    // They stand in a fixed order: what a later one finds does not depend on the order of the file.
-    if let Some(files) = part.get("env_file") {
-        let own = part.get("environment").map(|own| own.pairs()).transpose()?.unwrap_or_default();
-        environment::env_files(
-            &files,
-            &own.into_iter().collect(),
-            &mut container,
-            objects,
-            notices,
-        )?;
-    }
-    if let Some(files) = part.get("label_file") {
-        environment::label_files(&files, &mut container, objects, notices)?;
-    }
+    read_named_files(part, &mut container, objects, notices)?;
     let spec = pb::ServiceSpec {
         name: objects.service_name(key),
         labels: [objects.label()].into(),
@@ -131,14 +118,45 @@ pub fn read(
         let effect = "not published: on the network `host` a program's ports are its node's own";
         notices.push(ports.notice(effect));
     }
+    replace_empty_entrypoint(part, &mut container)?;
+    task.container = Some(container);
+    read_deployment(part, &mut member)?;
+    Ok(member)
+}
+
+/// `env_file` and `label_file`. They are read before all other keys, so that the order of keys does not matter.
+fn read_named_files(
+    part: &Part<'_>,
+    container: &mut pb::ContainerSpec,
+    objects: &mut Objects<'_>,
+    notices: &mut Vec<Notice>,
+) -> Result<(), Problem> {
+    if let Some(files) = part.get("env_file") {
+        let own = part.get("environment").map(|own| own.pairs()).transpose()?.unwrap_or_default();
+        environment::env_files(&files, &own.into_iter().collect(), container, objects, notices)?;
+    }
+    if let Some(files) = part.get("label_file") {
+        environment::label_files(&files, container, objects, notices)?;
+    }
+    Ok(())
+}
+
+/// An empty `entrypoint` turns off the image's, which a spec can only say by naming another.
+fn replace_empty_entrypoint(
+    part: &Part<'_>,
+    container: &mut pb::ContainerSpec,
+) -> Result<(), Problem> {
     if let Some(empty) = part.get("entrypoint").filter(|_| container.entrypoint.is_empty()) {
-        // The image's is not used either.
         if container.args.is_empty() {
             return Err(empty.refuse("is empty, so `command` has to say what runs"));
         }
         container.entrypoint = vec![container.args.remove(0)];
     }
-    task.container = Some(container);
+    Ok(())
+}
+
+/// `scale`, `restart` and `deploy`, of which the last has priority.
+fn read_deployment(part: &Part<'_>, member: &mut StackService) -> Result<(), Problem> {
     if let Some(scale) = part.get("scale") {
         member.spec.replicas = scale.parse(crate::values::amount::replicas)?;
         member.has_replicas = true;
@@ -147,12 +165,12 @@ pub fn read(
         deploy::restart(&restart, &mut member.spec)?;
     }
     if let Some(part) = part.get("deploy") {
-        deploy::read(&part, &mut member)?;
+        deploy::read(&part, member)?;
     }
     if member.is_global() {
         member.spec.replicas = 0;
     }
-    Ok(member)
+    Ok(())
 }
 
 /// Workers keep what they pulled, so only the tag is looked up again.

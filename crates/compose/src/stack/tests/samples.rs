@@ -84,22 +84,28 @@ fn sorted<'a>(keys: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     names.into_iter().collect()
 }
 
+/// Compose doubles dollars, so that its output can be read again.
+fn text(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.replace("$$", "$"),
+        other => other.to_string(),
+    }
+}
+
+fn texts(value: &Value) -> Vec<String> {
+    match value {
+        Value::Array(items) => items.iter().map(text).collect(),
+        Value::Null => Vec::new(),
+        other => vec![text(other)],
+    }
+}
+
 /// What a part means to both, if that differs.
 fn compare(member: &StackService, wanted: &Value) -> Vec<(&'static str, String, String)> {
     let task = member.spec.task.clone().unwrap_or_default();
     let container = task.container.clone().unwrap_or_default();
     let options = container.options.clone().unwrap_or_default();
-    // It doubles dollars, so that its answer can be read again.
-    let text = |value: &Value| match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.replace("$$", "$"),
-        other => other.to_string(),
-    };
-    let texts = |value: &Value| match value {
-        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>(),
-        Value::Null => Vec::new(),
-        other => vec![text(other)],
-    };
     let mut differences = Vec::new();
     let mut same = |part, ours: String, theirs: String| {
         if ours != theirs {
