@@ -1,5 +1,7 @@
 //! What is said of the container: its program, its rights and limits.
 
+use std::collections::BTreeMap;
+
 use cluster_model::spec::OPEN_STDIN_LABEL;
 use cluster_pb::types::v1 as pb;
 
@@ -12,7 +14,33 @@ use crate::values::words::words;
 use crate::values::{digits, template};
 use crate::{Problem, Value};
 
-/// Whether the key is one of these.
+type ReadOption = fn(&Part<'_>, &mut pb::ContainerOptions) -> Result<(), Problem>;
+
+/// The keys that each set one option of the container.
+pub const OPTIONS: &[(&str, ReadOption)] = &[
+    ("init", |part, options| set(&mut options.init, part.switch())),
+    ("tty", |part, options| set(&mut options.tty, part.switch())),
+    ("privileged", |part, options| set(&mut options.privileged, part.switch())),
+    ("cap_add", |part, options| set(&mut options.cap_add, part.parse_each(capability))),
+    ("cap_drop", |part, options| set(&mut options.cap_drop, part.parse_each(capability))),
+    ("devices", |part, options| set(&mut options.devices, devices(part))),
+    ("dns", |part, options| set(&mut options.dns, words_of(part))),
+    ("dns_search", |part, options| set(&mut options.dns_search, words_of(part))),
+    ("dns_opt", |part, options| set(&mut options.dns_options, words_of(part))),
+    ("extra_hosts", |part, options| set(&mut options.hosts, part.parse_each(host))),
+    ("group_add", |part, options| set(&mut options.groups, part.texts())),
+    ("tmpfs", |part, options| set(&mut options.tmpfs, part.parse_each(tmpfs))),
+    ("shm_size", |part, options| set(&mut options.shm_size_bytes, part.parse(bytes))),
+    ("pids_limit", |part, options| set(&mut options.pids_limit, part.parse(pids).map(Some))),
+    ("oom_score_adj", |part, options| set(&mut options.oom_score_adj, part.parse(oom_score))),
+    ("security_opt", |part, options| {
+        set(&mut options.security_opts, part.parse_each(security_option))
+    }),
+    ("sysctls", |part, options| set(&mut options.sysctls, sysctls(part))),
+    ("ulimits", |part, options| set(&mut options.ulimits, ulimits(part))),
+];
+
+/// Reads a key of a service, and returns whether it is one of the container.
 pub fn read(
     key: &str,
     part: &Part<'_>,
@@ -45,55 +73,30 @@ pub fn read(
             let labels = part.pairs()?.into_iter();
             container.labels.extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
         }
-        _ => return options(key, part, container.options.get_or_insert_default(), notices),
+        "logging" => logging(part, container.options.get_or_insert_default(), notices)?,
+        _ => match OPTIONS.iter().find(|(known, _)| *known == key) {
+            Some((_, read)) => read(part, container.options.get_or_insert_default())?,
+            None => return Ok(false),
+        },
     }
     Ok(true)
 }
 
-fn options(
-    key: &str,
-    part: &Part<'_>,
-    options: &mut pb::ContainerOptions,
-    notices: &mut Vec<Notice>,
-) -> Result<bool, Problem> {
-    match key {
-        "init" => options.init = part.switch()?,
-        "tty" => options.tty = part.switch()?,
-        "privileged" => options.privileged = part.switch()?,
-        "cap_add" => options.cap_add = part.parse_each(capability)?,
-        "cap_drop" => options.cap_drop = part.parse_each(capability)?,
-        "devices" => options.devices = devices(part)?,
-        "dns" => options.dns = words_of(part)?,
-        "dns_search" => options.dns_search = words_of(part)?,
-        "dns_opt" => options.dns_options = words_of(part)?,
-        "extra_hosts" => options.hosts = part.parse_each(host)?,
-        "group_add" => options.groups = part.texts()?,
-        "tmpfs" => options.tmpfs = part.parse_each(tmpfs)?,
-        "shm_size" => options.shm_size_bytes = part.parse(bytes)?,
-        "pids_limit" => options.pids_limit = Some(part.parse(pids)?),
-        "oom_score_adj" => {
-            let score = part.text()?.parse();
-            options.oom_score_adj = score.map_err(|_| part.refuse("is not -1000 to 1000"))?;
-        }
-        "security_opt" => {
-            // Docker writes both `=` and `:`.
-            let written = |text: &str| {
-                Ok(text
-                    .replacen(':', "=", 1)
-                    .replace("no-new-privileges=true", "no-new-privileges"))
-            };
-            options.security_opts = part.parse_each(written)?;
-        }
-        "sysctls" => {
-            let settings = part.pairs()?.into_iter();
-            options.sysctls =
-                settings.map(|(key, value)| (key, value.unwrap_or_default())).collect();
-        }
-        "ulimits" => options.ulimits = ulimits(part)?,
-        "logging" => logging(part, options, notices)?,
-        _ => return Ok(false),
-    }
-    Ok(true)
+fn set<T>(field: &mut T, value: Result<T, Problem>) -> Result<(), Problem> {
+    value.map(|value| *field = value)
+}
+
+fn oom_score(text: &str) -> Result<i32, String> {
+    text.parse().map_err(|_| "is not -1000 to 1000".to_owned())
+}
+
+/// Docker accepts both `=` and `:`.
+fn security_option(text: &str) -> Result<String, String> {
+    Ok(text.replacen(':', "=", 1).replace("no-new-privileges=true", "no-new-privileges"))
+}
+
+fn sysctls(part: &Part<'_>) -> Result<BTreeMap<String, String>, Problem> {
+    Ok(part.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
 }
 
 fn text(part: &Part<'_>) -> Result<Option<String>, Problem> {

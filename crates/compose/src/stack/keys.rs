@@ -1,6 +1,7 @@
 //! Keys of services that change nothing here, and those that nobody knows.
 
 use super::Notice;
+use super::container::OPTIONS;
 use super::part::{Part, unknown};
 use crate::Problem;
 
@@ -58,8 +59,8 @@ const REFUSED: [(&str, &str); 7] = [
     ("provider", "nothing here makes such a service; name an image that does its work"),
 ];
 
-/// All others, for advice on a mistyped one.
-const KEYS: [&str; 52] = [
+/// The keys that are honoured, beside those in [`OPTIONS`].
+const KEYS: [&str; 34] = [
     "pull_policy",
     "image",
     "command",
@@ -72,25 +73,7 @@ const KEYS: [&str; 52] = [
     "hostname",
     "labels",
     "label_file",
-    "init",
     "stdin_open",
-    "tty",
-    "privileged",
-    "cap_add",
-    "cap_drop",
-    "devices",
-    "dns",
-    "dns_search",
-    "dns_opt",
-    "extra_hosts",
-    "group_add",
-    "tmpfs",
-    "shm_size",
-    "pids_limit",
-    "oom_score_adj",
-    "security_opt",
-    "sysctls",
-    "ulimits",
     "logging",
     "environment",
     "env_file",
@@ -114,9 +97,13 @@ const KEYS: [&str; 52] = [
     "extends",
 ];
 
+fn honoured() -> impl Iterator<Item = &'static str> {
+    KEYS.into_iter().chain(OPTIONS.iter().map(|(key, _)| *key))
+}
+
 /// Whether services have such a key.
 pub fn is_known(key: &str) -> bool {
-    KEYS.contains(&key) || IGNORED.iter().any(|(known, _)| *known == key)
+    honoured().any(|known| known == key) || IGNORED.iter().any(|(known, _)| *known == key)
 }
 
 /// Refuses a key that Compose does not have, or that nothing can take the place of.
@@ -126,7 +113,7 @@ pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
     }
     let ignored = IGNORED.iter().map(|(known, _)| *known);
     let refused = REFUSED.iter().map(|(known, _)| *known);
-    let known: Vec<&str> = KEYS.into_iter().chain(ignored).chain(refused).collect();
+    let known: Vec<&str> = honoured().chain(ignored).chain(refused).collect();
     if known.contains(&key) { Ok(()) } else { Err(unknown(part, &known)) }
 }
 

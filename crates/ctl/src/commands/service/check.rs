@@ -6,12 +6,8 @@ use cluster_model::{ServiceSpec, validate};
 use cluster_pb::types::v1 as pb;
 use cluster_wire::spec::service_spec_from_pb;
 
-/// The verb whose flags are named.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
-    Create,
-    Update,
-}
+use super::options;
+pub use super::options::Verb;
 
 /// A new spec.
 pub fn new(spec: &pb::ServiceSpec) -> Result<(), Error> {
@@ -126,7 +122,7 @@ fn flag(verb: Verb, field: &str, spec: &pb::ServiceSpec) -> Option<String> {
                 _ => "--secret",
             })
         }
-        ("options", what) => option_flag(verb, what)?,
+        ("options", what) => options::flag(verb, what)?,
         ("job", "schedule" | "schedule.cron") => "--schedule".to_owned(),
         ("job", "schedule.time_zone") => "--schedule-timezone".to_owned(),
         ("job", what) => format!("--{}", dashed(what)),
@@ -137,31 +133,6 @@ fn flag(verb: Verb, field: &str, spec: &pb::ServiceSpec) -> Option<String> {
             _,
         ) => format!("--{}", dashed(head)),
         _ => return None,
-    })
-}
-
-fn option_flag(verb: Verb, field: &str) -> Option<String> {
-    let list = |flag: &str| match verb {
-        Verb::Create => flag.to_owned(),
-        Verb::Update => format!("{flag}-add"),
-    };
-    Some(match field {
-        "cap_add" | "cap_drop" | "oom_score_adj" | "init" | "tty" | "privileged" | "shm_size"
-        | "endpoint_mode" | "keep_unhealthy" => format!("--{}", field.replace('_', "-")),
-        "pids_limit" => "--limit-pids".to_owned(),
-        "ulimits" => list("--ulimit"),
-        "sysctls" => list("--sysctl"),
-        "devices" => list("--device"),
-        "dns" => list("--dns"),
-        "dns_search" => list("--dns-search"),
-        "dns_options" => list("--dns-option"),
-        "hosts" => list("--host"),
-        "networks" => list("--network"),
-        "groups" => list("--group"),
-        "tmpfs" => list("--tmpfs"),
-        "security_opts" => list("--security-opt"),
-        "log" => "--log-opt".to_owned(),
-        _ => format!("--health-{}", field.strip_prefix("image_check.")?.replace('_', "-")),
     })
 }
 

@@ -1,7 +1,5 @@
 //! `service create [OPTIONS] IMAGE [ARG]…`
 
-mod options;
-
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::PathBuf;
 
@@ -19,8 +17,8 @@ use cluster_pb::types::v1::service_spec::Mode as Wire;
 
 use super::converge::{self, Goal, Patience};
 use super::dry_run::{self, DryRun};
+use super::options::{CreateFlags, drop_unset};
 use super::registry::RegistryArgs;
-use super::settings::container::drop_unset;
 use super::settings::{self, Settings};
 use super::{check, doubts};
 use crate::flags;
@@ -90,13 +88,10 @@ pub struct Args {
     container_label: Vec<Label>,
 
     #[command(flatten)]
-    settings: Settings,
+    settings: Settings<CreateFlags>,
 
     #[command(flatten)]
     wishes: Wishes,
-
-    #[command(flatten)]
-    options: options::Options,
 
     #[command(flatten)]
     registry: RegistryArgs,
@@ -157,7 +152,8 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut spec = build(args, &mut doubts)?;
     check::new(&spec)?;
     doubts.extend(doubts::templates(&pb::ServiceSpec::default(), &spec));
-    doubts.extend(doubts::flag_after_image(args.image_and_args.get(1..).unwrap_or_default()));
+    doubts
+        .extend(doubts::flag_after_image::<Args>(args.image_and_args.get(1..).unwrap_or_default()));
     doubts::tell(invocation, &doubts);
     let mut client = invocation.client()?;
     settle_roles(&mut spec, &mut client).await?;
@@ -198,7 +194,7 @@ fn build(args: &Args, doubts: &mut Vec<String>) -> Result<pb::ServiceSpec, Error
         image,
         ..Default::default()
     };
-    args.options.apply(&mut container);
+    args.settings.options.apply(&mut container)?;
     let mode = args.mode.map(Wire::from).unwrap_or(match args.settings.has_schedule() {
         true => Wire::ReplicatedJob,
         false => Wire::Replicated,

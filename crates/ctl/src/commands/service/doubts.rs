@@ -5,7 +5,6 @@ use cluster_compose::values::template;
 use cluster_input::quote::{one_line, shortened};
 use cluster_pb::types::v1 as pb;
 
-use super::create;
 use crate::invocation::Invocation;
 
 /// Variables with placeholders that are not filled in, unless they were there before.
@@ -28,11 +27,11 @@ fn environment(spec: &pb::ServiceSpec) -> &[String] {
 /// Flags of ours that many programs have, too.
 const COMMON: [&str; 1] = ["config"];
 
-/// A flag of ours right behind the image goes to the program, as with Docker.
-pub fn flag_after_image(arguments: &[String]) -> Option<String> {
+/// A flag of `A` right behind the image goes to the program, as with Docker.
+pub fn flag_after_image<A: clap::Args>(arguments: &[String]) -> Option<String> {
     let flag = arguments.first()?.split('=').next()?;
     let name = flag.strip_prefix("--").filter(|name| !name.is_empty() && !COMMON.contains(name))?;
-    let command = <create::Args as clap::Args>::augment_args(clap::Command::new("create"));
+    let command = A::augment_args(clap::Command::new("create"));
     let is_ours = command.get_arguments().any(|known| {
         known.get_long() == Some(name)
             || known.get_visible_aliases().is_some_and(|aliases| aliases.contains(&name))
@@ -54,12 +53,13 @@ pub fn tell(invocation: &mut Invocation, doubts: &[String]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::service::create;
 
     #[test]
     fn only_flags_of_ours_are_told() {
         let told = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-            flag_after_image(&words)
+            flag_after_image::<create::Args>(&words)
         };
         assert!(told(&["--replicas", "3"]).unwrap().contains("`--replicas`"));
         assert!(told(&["--publish=80:80"]).is_some());

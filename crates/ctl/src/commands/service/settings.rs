@@ -1,7 +1,6 @@
 //! Flags that `service create` and `service update` share: fields with one value. What is not
 //! given is left as it is; an empty text takes a setting back.
 
-pub mod container;
 mod health;
 mod jobs;
 pub mod placement;
@@ -19,9 +18,8 @@ use cluster_pb::types::v1 as pb;
 use crate::flags::switch;
 
 /// The groups that these flags form, for flags that exclude them all.
-pub const GROUPS: [&str; 13] = [
+pub const GROUPS: [&str; 12] = [
     "General",
-    "Container",
     "Resources",
     "Restart",
     "Update",
@@ -36,11 +34,12 @@ pub const GROUPS: [&str; 13] = [
 ];
 
 #[derive(Clone, Debug, clap::Args)]
-pub struct Settings {
+pub struct Settings<O: clap::Args> {
     #[command(flatten)]
     general: General,
+    // The verb's own flags for container options, which it applies itself. They stand here for their place in `--help`.
     #[command(flatten)]
-    container: container::Container,
+    pub options: O,
     #[command(flatten)]
     resources: Resources,
     #[command(flatten)]
@@ -131,7 +130,7 @@ struct Resources {
     reserve_memory: Option<u64>,
 }
 
-impl Settings {
+impl<O: clap::Args> Settings<O> {
     /// Writes what was given into the spec.
     pub fn apply(&self, spec: &mut pb::ServiceSpec) -> Result<(), Error> {
         if self.general.replicas.is_some() && is_global(spec) {
@@ -142,7 +141,6 @@ impl Settings {
         put(&mut spec.replicas, self.general.replicas);
         let task = spec.task.get_or_insert_default();
         self.general.apply(task);
-        self.container.apply(task.container.get_or_insert_default());
         self.resources.apply(task);
         self.restart.apply(task.restart.get_or_insert_default());
         self.liveness.apply(task)?;

@@ -2,7 +2,6 @@
 //! that was read. A version that moved on meanwhile is an error (E0105), never overwritten.
 
 mod lists;
-mod options;
 
 use std::path::PathBuf;
 
@@ -17,8 +16,8 @@ use cluster_pb::types::v1::service_spec::Mode;
 
 use super::converge::{self, Goal, Patience};
 use super::dry_run::{self, DryRun};
+use super::options::{self, UpdateFlags, drop_unset};
 use super::registry::RegistryArgs;
-use super::settings::container::drop_unset;
 use super::settings::{GROUPS, Settings};
 use super::steer::{self, Steer};
 use super::version::Expected;
@@ -46,13 +45,10 @@ pub struct Args {
     lists: lists::Lists,
 
     #[command(flatten)]
-    settings: Settings,
+    settings: Settings<UpdateFlags>,
 
     #[command(flatten)]
     wishes: lists::WishLists,
-
-    #[command(flatten)]
-    options: options::Options,
 
     #[command(flatten)]
     steering: Steering,
@@ -100,7 +96,7 @@ struct Steering {
     #[arg(
         long,
         conflicts_with_all = GROUPS,
-        conflicts_with_all = ["Content", "Lists", "Options", "WishLists", "DryRun", "Expected", "resume"]
+        conflicts_with_all = ["Content", "Lists", options::GROUP, "WishLists", "DryRun", "Expected", "resume"]
     )]
     pause: bool,
 
@@ -108,7 +104,7 @@ struct Steering {
     #[arg(
         long,
         conflicts_with_all = GROUPS,
-        conflicts_with_all = ["Content", "Lists", "Options", "WishLists", "DryRun", "Expected"]
+        conflicts_with_all = ["Content", "Lists", options::GROUP, "WishLists", "DryRun", "Expected"]
     )]
     resume: bool,
 }
@@ -229,7 +225,7 @@ fn change(spec: &mut pb::ServiceSpec, args: &Args) -> Result<(), Error> {
                 .for_each(|using| using.version = 0);
         }
     }
-    args.options.apply(container)?;
+    args.settings.options.apply(container)?;
     drop_unset(container);
     if let Some(image) = &args.change.image {
         container.image.clone_from(image);

@@ -9,6 +9,7 @@ use cluster_compose::values::placement::{affinity, anti_affinity, generic, prefe
 use cluster_compose::values::port::{Published, publish, written};
 use cluster_pb::types::v1 as pb;
 
+use crate::commands::service::removal::{missing, remove, replace};
 use crate::flags;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -212,40 +213,6 @@ fn close(ports: &mut Vec<pb::PortSpec>, gone: &pb::PortSpec) -> Result<(), Error
         ))
         .hint(format!("there are {}", several.join(", ")))),
     }
-}
-
-pub(super) fn replace(
-    flag: &str,
-    list: &mut Vec<String>,
-    gone: &[String],
-    new: &[String],
-) -> Result<(), Error> {
-    for removed in gone {
-        remove(flag, list, removed, |other| other == removed)?;
-    }
-    for added in new {
-        if !list.contains(added) {
-            list.push(added.clone());
-        }
-    }
-    Ok(())
-}
-
-/// Removing what is not there is most likely a slip of the pen.
-pub(super) fn remove<T>(
-    flag: &str,
-    list: &mut Vec<T>,
-    what: &impl std::fmt::Display,
-    is_it: impl Fn(&T) -> bool,
-) -> Result<(), Error> {
-    let before = list.len();
-    list.retain(|item| !is_it(item));
-    if list.len() == before { Err(missing(flag, what)) } else { Ok(()) }
-}
-
-pub(super) fn missing(flag: &str, what: &impl std::fmt::Display) -> Error {
-    Error::refused(format!("{flag}: the service has no `{what}`"))
-        .hint("`clusterctl service inspect` shows what it has")
 }
 
 fn relabel(

@@ -1,0 +1,470 @@
+//! The table of container options. `--help` and `service inspect` list them in this order.
+
+use clap::ArgAction;
+use cluster_compose::values::amount::{bytes, pids};
+use cluster_compose::values::container::{
+    LogOption, host, log_option, network, sysctl, tmpfs, ulimit,
+};
+use cluster_compose::values::secrets::{config, secret, variable};
+use cluster_model::spec::{ContainerOptions, EndpointMode, Host, Tmpfs, Ulimit};
+use cluster_pb::types::v1 as pb;
+
+use super::edit;
+use super::input::{Capabilities, HealthFlag, Input, List, Switch, Value, flag};
+use crate::text::{bytes as size, span};
+
+pub struct Row {
+    /// The field as errors name it, after `options.`.
+    pub field: &'static str,
+    pub input: &'static dyn Input,
+    /// The values that `service inspect` shows: none if the option is not set, an empty one for a switch that is on.
+    pub show: fn(&ContainerOptions) -> Vec<String>,
+}
+
+pub const TABLE: &[Row] = &[
+    Row {
+        field: "init",
+        input: &Switch {
+            flag: flag(
+                "init",
+                "BOOL",
+                "Run an init process that forwards signals and reaps zombies",
+            ),
+            field: |options| &mut options.init,
+        },
+        show: |options| switch(options.init),
+    },
+    Row {
+        field: "tty",
+        input: &Switch {
+            flag: flag("tty", "BOOL", "Give the process a terminal").with(|arg| arg.short('t')),
+            field: |options| &mut options.tty,
+        },
+        show: |options| switch(options.tty),
+    },
+    Row {
+        field: "privileged",
+        input: &Switch {
+            flag: flag(
+                "privileged",
+                "BOOL",
+                "All capabilities and devices; only on nodes whose worker allows it",
+            ),
+            field: |options| &mut options.privileged,
+        },
+        show: |options| switch(options.privileged),
+    },
+    Row {
+        field: "cap_add",
+        input: &Capabilities {
+            create: flag(
+                "cap-add",
+                "CAPABILITY",
+                "Add a Linux capability, such as NET_ADMIN; or ALL",
+            ),
+            update_help: "Add a Linux capability, or stop dropping it",
+            fields: |options| (&mut options.cap_add, &mut options.cap_drop),
+        },
+        show: |options| joined(&options.cap_add),
+    },
+    Row {
+        field: "cap_drop",
+        input: &Capabilities {
+            create: flag(
+                "cap-drop",
+                "CAPABILITY",
+                "Drop a capability that containers have by default; or ALL",
+            ),
+            update_help: "Drop a Linux capability, or stop adding it",
+            fields: |options| (&mut options.cap_drop, &mut options.cap_add),
+        },
+        show: |options| joined(&options.cap_drop),
+    },
+    Row {
+        field: "ulimits",
+        input: &List {
+            create: flag(
+                "ulimit",
+                "NAME=SOFT[:HARD]",
+                "Limit of each process, such as nofile=65536; -1: none",
+            ),
+            add: flag("ulimit-add", "NAME=SOFT[:HARD]", "Set a limit of each process"),
+            remove: flag("ulimit-rm", "NAME", "Remove a limit"),
+            parse: ulimit,
+            field: |options| &mut options.ulimits,
+            edit: |list, edit| edit.by_name(list, |limit| &limit.name),
+        },
+        show: |options| options.ulimits.iter().map(show_ulimit).collect(),
+    },
+    Row {
+        field: "sysctls",
+        input: &List {
+            create: flag(
+                "sysctl",
+                "KEY=VALUE",
+                "Kernel setting of the container, such as net.core.somaxconn=1024",
+            ),
+            add: flag("sysctl-add", "KEY=VALUE", "Set a kernel setting of the container"),
+            remove: flag("sysctl-rm", "KEY", "Remove a kernel setting"),
+            parse: sysctl,
+            field: |options| &mut options.sysctls,
+            edit: edit::pairs,
+        },
+        show: |options| options.sysctls.iter().map(|(key, to)| format!("{key}={to}")).collect(),
+    },
+    Row {
+        field: "devices",
+        input: &List {
+            create: flag(
+                "device",
+                "PATH[:PATH[:rwm]]",
+                "A device of the node, or one of its CDI files, such as vendor.com/gpu=0",
+            ),
+            add: flag("device-add", "PATH[:PATH[:rwm]]", "Add a device"),
+            remove: flag("device-rm", "DEVICE", "Remove a device"),
+            parse: text,
+            field: |options| &mut options.devices,
+            edit: edit::texts,
+        },
+        show: |options| joined(&options.devices),
+    },
+    Row {
+        field: "networks",
+        input: &List {
+            create: flag(
+                "network",
+                "NETWORK[,alias=NAME]",
+                "Network that the service shares with others, such as back,alias=db (default: \
+                 `default`); none: no network at all; host: the node's own; service:vpn: that of \
+                 a container of service vpn",
+            ),
+            add: flag(
+                "network-add",
+                "NETWORK[,alias=NAME]",
+                "Add the service to a network, or set its aliases there",
+            ),
+            remove: flag("network-rm", "NETWORK", "Take the service out of a network"),
+            parse: network,
+            field: |options| &mut options.networks,
+            edit: edit::networks,
+        },
+        show: in_own_row,
+    },
+    Row {
+        field: "files",
+        input: &List {
+            create: flag(
+                "secret",
+                "NAME[,target=PATH]",
+                "Secret that the container finds as a file: NAME (in /run/secrets), or \
+                 source=NAME,target=/etc/key,uid=33,mode=0400; NAME@3 stays at version 3",
+            ),
+            add: flag(
+                "secret-add",
+                "NAME[,target=PATH]",
+                "Add a secret, or set its place and version; without a version, the newest",
+            ),
+            remove: flag("secret-rm", "NAME", "Remove a secret"),
+            parse: secret,
+            field: |options| &mut options.files,
+            edit: |list, edit| edit::files(pb::FileKind::Secret, list, edit),
+        },
+        show: in_own_row,
+    },
+    Row {
+        field: "files",
+        input: &List {
+            create: flag(
+                "env-secret",
+                "VARIABLE=SECRET",
+                "Environment variable with a secret as its value, such as PGPASSWORD=db-password",
+            ),
+            add: flag(
+                "env-secret-add",
+                "VARIABLE=SECRET",
+                "Add a variable with a secret as its value, or set its secret",
+            ),
+            remove: flag("env-secret-rm", "VARIABLE", "Remove a variable that has a secret"),
+            parse: variable,
+            field: |options| &mut options.files,
+            edit: |list, edit| edit.by_name(list, |using| &using.variable),
+        },
+        show: in_own_row,
+    },
+    Row {
+        field: "files",
+        input: &List {
+            create: flag(
+                "config",
+                "NAME[,target=PATH]",
+                "Config that the container finds as a file, as with --secret (default target: \
+                 /NAME)",
+            ),
+            add: flag(
+                "config-add",
+                "NAME[,target=PATH]",
+                "Add a config, or set its place and version; without a version, the newest",
+            ),
+            remove: flag("config-rm", "NAME", "Remove a config"),
+            parse: config,
+            field: |options| &mut options.files,
+            edit: |list, edit| edit::files(pb::FileKind::Config, list, edit),
+        },
+        show: in_own_row,
+    },
+    Row {
+        field: "dns",
+        input: &List {
+            create: flag("dns", "ADDRESS", "Name server (default: the node's)"),
+            add: flag("dns-add", "ADDRESS", "Add a name server"),
+            remove: flag("dns-rm", "ADDRESS", "Remove a name server"),
+            parse: text,
+            field: |options| &mut options.dns,
+            edit: edit::texts,
+        },
+        show: |options| joined(&options.dns),
+    },
+    Row {
+        field: "dns_search",
+        input: &List {
+            create: flag("dns-search", "DOMAIN", "Domain in which short names are looked up"),
+            add: flag(
+                "dns-search-add",
+                "DOMAIN",
+                "Add a domain in which short names are looked up",
+            ),
+            remove: flag("dns-search-rm", "DOMAIN", "Remove a search domain"),
+            parse: text,
+            field: |options| &mut options.dns_search,
+            edit: edit::texts,
+        },
+        show: |options| joined(&options.dns_search),
+    },
+    Row {
+        field: "dns_options",
+        input: &List {
+            create: flag("dns-option", "OPTION", "Option of resolv.conf, such as ndots:1"),
+            add: flag("dns-option-add", "OPTION", "Add an option of resolv.conf"),
+            remove: flag("dns-option-rm", "OPTION", "Remove an option of resolv.conf"),
+            parse: text,
+            field: |options| &mut options.dns_options,
+            edit: edit::texts,
+        },
+        show: |options| joined(&options.dns_options),
+    },
+    Row {
+        field: "endpoint_mode",
+        input: &Value {
+            flag: flag(
+                "endpoint-mode",
+                "MODE",
+                "What the service's name leads to: vip, one address for all tasks, or dnsrr, the \
+                 tasks' own addresses (default: vip)",
+            )
+            .with(|arg| arg.value_parser(["vip", "dnsrr"]).ignore_case(true)),
+            parse: text,
+            set: set_endpoint_mode,
+        },
+        show: |options| when(options.endpoint_mode == EndpointMode::Dnsrr, "dnsrr"),
+    },
+    Row {
+        field: "hosts",
+        input: &List {
+            create: flag(
+                "host",
+                "NAME:ADDRESS",
+                "Name for /etc/hosts; host-gateway: the node's address",
+            )
+            .with(|arg| arg.visible_alias("add-host")),
+            add: flag("host-add", "NAME:ADDRESS", "Set a name in /etc/hosts"),
+            remove: flag("host-rm", "NAME", "Remove a name from /etc/hosts"),
+            parse: host,
+            field: |options| &mut options.hosts,
+            edit: edit::hosts,
+        },
+        show: |options| options.hosts.iter().map(show_host).collect(),
+    },
+    Row {
+        field: "groups",
+        input: &List {
+            create: flag("group", "GROUP", "Additional group of the user")
+                .with(|arg| arg.visible_alias("group-add")),
+            add: flag("group-add", "GROUP", "Add a group of the user"),
+            remove: flag("group-rm", "GROUP", "Remove a group of the user"),
+            parse: text,
+            field: |options| &mut options.groups,
+            edit: edit::texts,
+        },
+        show: |options| joined(&options.groups),
+    },
+    Row {
+        field: "pids_limit",
+        input: &Value {
+            flag: flag(
+                "limit-pids",
+                "N",
+                "Maximum number of processes and threads of a task; 0: no limit",
+            )
+            .with(|arg| arg.allow_hyphen_values(true)),
+            parse: pids,
+            set: |options, most| options.pids_limit = Some(most),
+        },
+        show: |options| optional(options.pids_limit),
+    },
+    Row {
+        field: "oom_score_adj",
+        input: &Value {
+            flag: flag(
+                "oom-score-adj",
+                "N",
+                "-1000 to 1000: when memory runs out, the kernel kills tasks with a high value \
+                 first",
+            )
+            .with(|arg| arg.allow_hyphen_values(true)),
+            parse: |text| text.parse::<i32>().map_err(|error| error.to_string()),
+            set: |options, score| options.oom_score_adj = score,
+        },
+        show: |options| when(options.oom_score_adj != 0, options.oom_score_adj),
+    },
+    Row {
+        field: "shm_size",
+        input: &Value {
+            flag: flag("shm-size", "BYTES", "Size of /dev/shm (default: 64M)"),
+            parse: bytes,
+            set: |options, size| options.shm_size_bytes = size,
+        },
+        show: |options| when(options.shm_size_bytes != 0, size(options.shm_size_bytes)),
+    },
+    Row {
+        field: "tmpfs",
+        input: &List {
+            create: flag("tmpfs", "PATH[:OPTIONS]", "Mount memory at this path"),
+            add: flag("tmpfs-add", "PATH[:OPTIONS]", "Mount memory at this path"),
+            remove: flag("tmpfs-rm", "PATH", "Remove the memory mount at this path"),
+            parse: tmpfs,
+            field: |options| &mut options.tmpfs,
+            edit: |list, edit| edit.by_name(list, |mount| &mount.target),
+        },
+        show: |options| options.tmpfs.iter().map(show_tmpfs).collect(),
+    },
+    Row {
+        field: "security_opts",
+        input: &List {
+            create: flag(
+                "security-opt",
+                "OPTION",
+                "no-new-privileges, seccomp=unconfined, apparmor=PROFILE, label=…",
+            ),
+            add: flag("security-opt-add", "OPTION", "Add a security option"),
+            remove: flag("security-opt-rm", "OPTION", "Remove a security option"),
+            parse: text,
+            field: |options| &mut options.security_opts,
+            edit: edit::texts,
+        },
+        show: |options| joined(&options.security_opts),
+    },
+    Row {
+        field: "log",
+        input: &Value {
+            flag: flag(
+                "log-opt",
+                "KEY=VALUE",
+                "Limits of each task's log: max-size=10m, max-file=3",
+            )
+            .with(|arg| arg.action(ArgAction::Append)),
+            parse: log_option,
+            set: set_log_option,
+        },
+        show: show_log,
+    },
+    Row {
+        field: "image_check.interval",
+        input: &HealthFlag("health-interval"),
+        show: |options| optional(options.image_check.interval_ms.map(span)),
+    },
+    Row {
+        field: "image_check.timeout",
+        input: &HealthFlag("health-timeout"),
+        show: |options| optional(options.image_check.timeout_ms.map(span)),
+    },
+    Row {
+        field: "image_check.retries",
+        input: &HealthFlag("health-retries"),
+        show: |options| optional(options.image_check.retries),
+    },
+    Row {
+        field: "image_check.start_period",
+        input: &HealthFlag("health-start-period"),
+        show: |options| optional(options.image_check.start_period_ms.map(span)),
+    },
+    Row {
+        field: "image_check.start_interval",
+        input: &HealthFlag("health-start-interval"),
+        show: |options| optional(options.image_check.start_interval_ms.map(span)),
+    },
+    Row {
+        field: "keep_unhealthy",
+        input: &HealthFlag("keep-unhealthy"),
+        show: |options| switch(options.keep_unhealthy),
+    },
+];
+
+fn text(text: &str) -> Result<String, String> {
+    Ok(text.to_owned())
+}
+
+fn set_endpoint_mode(options: &mut pb::ContainerOptions, mode: String) {
+    // Managers return the default as unspecified.
+    options.set_endpoint_mode(match mode.eq_ignore_ascii_case("dnsrr") {
+        true => pb::EndpointMode::Dnsrr,
+        false => pb::EndpointMode::Unspecified,
+    });
+}
+
+fn set_log_option(options: &mut pb::ContainerOptions, option: LogOption) {
+    let log = options.log.get_or_insert_default();
+    match option {
+        LogOption::MaxSize(bytes) => log.max_size_bytes = bytes,
+        LogOption::MaxFile(files) => log.max_files = files,
+    }
+}
+
+fn optional(value: Option<impl ToString>) -> Vec<String> {
+    value.iter().map(ToString::to_string).collect()
+}
+
+fn when(is_set: bool, value: impl ToString) -> Vec<String> {
+    optional(is_set.then_some(value))
+}
+
+fn switch(is_on: bool) -> Vec<String> {
+    when(is_on, "")
+}
+
+fn joined(values: &[String]) -> Vec<String> {
+    when(!values.is_empty(), values.join(","))
+}
+
+/// `service inspect` has rows of their own for networks, secrets and configs.
+fn in_own_row(_: &ContainerOptions) -> Vec<String> {
+    Vec::new()
+}
+
+fn show_ulimit(ulimit: &Ulimit) -> String {
+    let limit = |limit: Option<u64>| limit.map_or("unlimited".to_owned(), |n| n.to_string());
+    format!("{}={}:{}", ulimit.name, limit(ulimit.soft), limit(ulimit.hard))
+}
+
+fn show_host(host: &Host) -> String {
+    format!("{}:{}", host.name, host.address)
+}
+
+fn show_tmpfs(mount: &Tmpfs) -> String {
+    format!("{}:{}", mount.target, mount.options.join(",")).trim_end_matches(':').to_owned()
+}
+
+fn show_log(options: &ContainerOptions) -> Vec<String> {
+    let (bytes, files) = (options.log.max_size_bytes, options.log.max_files);
+    let max_size = when(bytes != 0, format!("max-size={}", size(bytes)));
+    [max_size, when(files != 0, format!("max-file={files}"))].concat()
+}
