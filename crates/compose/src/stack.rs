@@ -1,8 +1,8 @@
 //! What a Compose file asks of a cluster, as values: services, networks, secrets and configs.
 //!
-//! *Flow.* [`crate::load`] has read the files into one tree; [`read`] goes through its keys, of which none is
-//! dropped in silence: it is honoured, or told in `notices`, or refused with its line. `beside` sends files along
-//! that lie beside the Compose file. What the cluster has already is compared by `clusterctl`.
+//! *Flow.* [`crate::load`] has read the files into one tree, and [`read`] goes through its keys. No key is dropped
+//! silently: it is honoured, reported in `notices`, or refused with its line. `beside` reads the files that lie beside
+//! the Compose file. `clusterctl` compares the result with what the cluster has.
 
 mod addresses;
 mod beside;
@@ -41,13 +41,13 @@ pub const LABEL: &str = "com.docker.stack.namespace";
 const KEYS: [&str; 8] =
     ["services", "networks", "volumes", "secrets", "configs", "models", "name", "version"];
 
-/// Workers say so that were started with `--allow-privileged`; others refuse such tasks.
+/// Workers that were started with `--allow-privileged` report this label; others refuse such tasks.
 const PRIVILEGED: &str = "engine.labels.privileged exists";
 
 #[derive(Debug)]
 pub struct Stack {
     pub name: String,
-    /// Each after those that it depends on.
+    /// In the order of their dependencies.
     pub services: Vec<StackService>,
     pub networks: Vec<CreateNetworkRequest>,
     pub files: Vec<StoredFile>,
@@ -55,11 +55,11 @@ pub struct Stack {
     /// Names of services that the file has, and that their profiles leave out.
     pub left_out: Vec<String>,
     pub notices: Vec<Notice>,
-    /// What the stack needs to run and what is not here, such as a file.
+    /// What the stack needs but this machine lacks, such as a file.
     pub missing: Vec<Problem>,
 }
 
-/// What is done otherwise than the file says.
+/// A deviation from what the file says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     /// Line and key; empty for the whole file.
@@ -76,19 +76,19 @@ pub struct StackService {
     /// Where its keys are.
     pub keys: Vec<(String, SourcePlace)>,
     pub spec: pb::ServiceSpec,
-    /// Otherwise it keeps the number that it has.
+    /// Whether the file sets the number of replicas; if not, an existing service keeps its number.
     pub has_replicas: bool,
-    /// What has to be the case before it starts.
+    /// The conditions that must hold before it starts.
     pub after: Vec<Dependency>,
     /// Whether it wants nodes that managers run on, or others.
     pub beside_managers: Option<bool>,
     /// Its image is built first.
     pub build: Option<Build>,
-    /// As the file says; none: as the command does.
+    /// From `pull_policy`; none: the command line decides.
     pub resolve: Option<Resolve>,
 }
 
-/// When it is looked up what an image's tag leads to.
+/// When an image's tag is resolved to a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolve {
     Always,
@@ -99,10 +99,10 @@ pub enum Resolve {
 /// How an image is built.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Build {
-    /// A folder of this machine, or an address that the building program knows.
+    /// A folder of this machine, or an address that the builder understands.
     pub context: String,
     pub dockerfile: Option<String>,
-    /// The text itself, in place of a file.
+    /// The text of the Dockerfile, in place of a file.
     pub inline: Option<String>,
     /// NAME=PATH of further folders that it copies from.
     pub contexts: Vec<String>,
@@ -122,7 +122,7 @@ impl StackService {
         matches!(self.spec.mode(), Mode::Global | Mode::GlobalJob)
     }
 
-    /// It is no job as far as anybody can tell, but need not run for ever.
+    /// Whether it is not known to be a job, but is not restarted after a successful exit.
     pub fn may_end(&self) -> bool {
         use pb::restart_policy::Condition;
         let restart = self.spec.task.as_ref().and_then(|task| task.restart).unwrap_or_default();
@@ -135,12 +135,12 @@ pub struct Dependency {
     /// A key in the file.
     pub on: String,
     pub until: Until,
-    /// Otherwise the service starts also without it.
+    /// If false, the service also starts without it.
     pub is_required: bool,
 }
 
 impl Dependency {
-    /// On a service whose program has to run.
+    /// A dependency on the start of a service.
     pub fn on_start_of(key: &str) -> Self {
         Self { on: key.to_owned(), until: Until::Started, is_required: true }
     }
@@ -149,13 +149,13 @@ impl Dependency {
 /// What a service waits for, as Compose's conditions have it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Until {
-    /// Its program has begun, whatever becomes of it.
+    /// Its program has started, even if it fails afterwards.
     Started,
     Healthy,
     Completed,
 }
 
-/// A secret or config that the file brings with it.
+/// A secret or config whose content comes from the Compose file.
 #[derive(Clone, Debug)]
 pub struct StoredFile {
     pub kind: FileKind,
@@ -165,7 +165,7 @@ pub struct StoredFile {
     pub place: SourcePlace,
 }
 
-/// What has to be there already.
+/// An object that must already exist in the cluster.
 #[derive(Clone, Debug)]
 pub struct External {
     pub kind: ExternalKind,
@@ -180,21 +180,21 @@ pub enum ExternalKind {
     File(FileKind),
 }
 
-/// What lies outside of the tree.
+/// What [`read`] needs beside the tree.
 pub struct Surroundings<'a> {
     /// The stack's name.
     pub name: &'a str,
-    /// The folder that paths count from.
+    /// The folder that relative paths start from.
     pub folder: &'a Path,
     pub variables: &'a dyn Fn(&str) -> Option<String>,
     pub profiles: &'a [String],
-    /// Images that the file says how to build are built.
+    /// Whether images with a `build` key will be built.
     pub builds: bool,
-    /// Those that the cluster has, as far as it was asked.
+    /// The volumes that the cluster has; empty if it was not asked.
     pub volumes: &'a BTreeSet<String>,
 }
 
-/// The tree as what it asks for.
+/// Returns the objects that the tree describes.
 pub fn read(root: &Node, around: &Surroundings<'_>) -> Result<Stack, Problem> {
     let whole = Part::whole(root);
     let mut notices = Vec::new();
@@ -256,7 +256,7 @@ pub fn read(root: &Node, around: &Surroundings<'_>) -> Result<Stack, Problem> {
     })
 }
 
-/// The services that run always, and those of the chosen profiles.
+/// The services without a profile, and those of the chosen profiles.
 fn chosen<'a>(
     services: &Part<'a>,
     profiles: &[String],

@@ -1,4 +1,4 @@
-//! Addresses that the file gives to services. The cluster gives others, so nobody answers there.
+//! Fixed addresses that the file gives to services. The cluster assigns its own, so the fixed ones would reach nothing.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use super::part::Part;
 
 const KEYS: [&str; 2] = ["ipv4_address", "ipv6_address"];
 
-/// Leads whoever would ask such an address to the service that was to have it.
+/// Replaces uses of such an address by the name of the service that was to have it.
 pub fn replace(
     services: &Part<'_>,
     service: &Part<'_>,
@@ -50,7 +50,7 @@ pub fn replace(
     }
 }
 
-/// The addresses that services want, with these.
+/// The fixed addresses, each with its service.
 fn owners<'a>(services: &Part<'a>) -> Vec<(&'a str, &'a str)> {
     let mut owners = Vec::new();
     for (key, service) in services.services().unwrap_or_default() {
@@ -64,7 +64,7 @@ fn owners<'a>(services: &Part<'a>) -> Vec<(&'a str, &'a str)> {
     owners
 }
 
-/// A text with a name wherever it has the address; none if it has not. What looks like a range stays.
+/// Returns the text with the name in place of the address; none if the address does not occur. Ranges stay as they are.
 fn with_name(text: &str, address: &str, name: &str) -> Option<String> {
     let is_part = |c: char| c.is_ascii_hexdigit() || ".:".contains(c);
     let mut written = String::new();

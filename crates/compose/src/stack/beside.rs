@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use cluster_model::files::FileKind;
 
-/// Many more are data, which belongs into a volume.
+/// A folder with many more files holds data, which belongs in a volume.
 const FILES_MAX: usize = 100;
 const BYTES_MAX: usize = 2 << 20;
 const DEPTH_MAX: usize = 16;
@@ -25,12 +25,12 @@ pub struct Sent {
     pub path: String,
     pub content: Vec<u8>,
     pub mode: u32,
-    /// User and group, where not everybody may read it.
+    /// User and group, if not everybody may read it.
     pub owner: (u32, u32),
 }
 
 impl Sent {
-    /// Its mode where nobody writes it. None: everybody may read it, and it is no program.
+    /// Its mode in a read-only mount. None: it is readable by all and not executable.
     pub fn mode_to_read(&self) -> Option<u32> {
         match self.mode & 0o555 {
             mode if mode & 0o444 != 0o444 => Some(mode),
@@ -40,15 +40,16 @@ impl Sent {
     }
 }
 
-/// What keeps an empty folder in a repository, or lies about on a desk. Databases refuse folders with anything in them.
+/// Files that keep an empty folder in a repository, or that desktops leave behind. Databases refuse a folder that is
+/// not empty.
 const PLACEHOLDERS: [&str; 6] =
     [".gitkeep", ".keep", ".gitignore", ".placeholder", ".DS_Store", "Thumbs.db"];
 
-/// Whether a path that leads nowhere was hardly meant as a folder: it has an ending, and not that of `conf.d`.
+/// Whether a path that does not exist was probably meant as a file: it has an extension, other than that of `conf.d`.
 pub fn is_file(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or_default().trim_start_matches('.');
     let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
-    // Folders are called after sites.
+    // Folders are often named after web sites.
     const DOMAINS: [&str; 6] = ["com", "io", "lan", "local", "net", "org"];
     ending.len() > 1
         && ending.chars().all(|c| c.is_ascii_alphabetic())
@@ -64,7 +65,7 @@ pub fn place(folder: &Path, path: &str, home: Option<String>) -> PathBuf {
     }
 }
 
-/// What a path has, without what other mounts hide of a folder.
+/// Reads the file or folder at a path, without the parts that other mounts hide.
 pub fn look(path: &Path, hidden: &[String]) -> Result<Beside, String> {
     let unreadable = |error: io::Error| format!("{} cannot be read: {error}", path.display());
     match fs::metadata(path) {
@@ -99,7 +100,7 @@ pub fn look(path: &Path, hidden: &[String]) -> Result<Beside, String> {
     }
 }
 
-/// Stops once there is more than enough.
+/// Stops as soon as a limit is exceeded.
 fn collect(folder: &Path, below: &str, hidden: &[String], files: &mut Vec<Sent>) -> io::Result<()> {
     let depth = below.matches('/').count();
     let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
@@ -119,7 +120,7 @@ fn collect(folder: &Path, below: &str, hidden: &[String], files: &mut Vec<Sent>)
         if found.is_dir() && depth < DEPTH_MAX {
             collect(&entry.path(), &format!("{path}/"), hidden, files)?;
         } else if found.is_file()
-            // Deeper down they make the folders that programs expect.
+            // In subfolders, placeholders create the folders that programs expect.
             && (depth > 0 || !PLACEHOLDERS.iter().any(|other| name == *other))
         {
             files.push(read(&entry.path(), path)?);
@@ -128,7 +129,7 @@ fn collect(folder: &Path, below: &str, hidden: &[String], files: &mut Vec<Sent>)
     Ok(())
 }
 
-/// No more of it than is refused.
+/// Reads at most one byte more than the limit.
 fn read(file: &Path, path: String) -> io::Result<Sent> {
     let opened = fs::File::open(file)?;
     let metadata = opened.metadata()?;

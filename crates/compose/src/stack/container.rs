@@ -1,4 +1,4 @@
-//! What is said of the container: its program, its rights and limits.
+//! Keys that describe the container: its program, its rights and limits.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +63,7 @@ pub fn read(
                 template::hostname(name).map_err(|problem| part.refuse(problem))?;
             }
         }
-        // Programs that end with their input need one that stays open.
+        // Programs that exit at the end of their input need one that stays open.
         "stdin_open" => {
             if part.switch()? {
                 container.labels.insert(OPEN_STDIN_LABEL.to_owned(), "true".to_owned());
@@ -103,7 +103,7 @@ fn text(part: &Part<'_>) -> Result<Option<String>, Problem> {
     Ok(Some(part.text()?.to_owned()).filter(|text| !text.is_empty()))
 }
 
-/// Without empty ones, which stand for none.
+/// Drops empty entries, which mean none.
 fn words_of(part: &Part<'_>) -> Result<Vec<String>, Problem> {
     let mut words = part.texts()?;
     words.retain(|word| !word.is_empty());

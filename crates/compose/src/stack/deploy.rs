@@ -93,7 +93,7 @@ fn placement(part: &Part<'_>, member: &mut StackService) -> Result<(), Problem> 
                 for item in part.items()? {
                     for (key, part) in item.entries()? {
                         match key {
-                            // A node's id says as much as its name.
+                            // Spreading by a node's id is the same as by its name.
                             "spread" => task.spread_over.push(part.parse(|text| {
                                 preference(&format!(
                                     "spread={}",
@@ -142,7 +142,7 @@ fn resources(part: &Part<'_>, task: &mut pb::TaskSpec) -> Result<(), Problem> {
     Ok(())
 }
 
-/// A share of the machine: none is no limit.
+/// A share of the machine; none means no limit.
 pub fn amount(key: &str, part: &Part<'_>, of: &mut pb::Resources) -> Result<(), Problem> {
     match key {
         "cpus" => of.cpu_nanos = part.parse(cpus)?,
@@ -215,7 +215,7 @@ pub fn restart(part: &Part<'_>, spec: &mut pb::ServiceSpec) -> Result<(), Proble
     Ok(())
 }
 
-/// Makes a job of it.
+/// Turns the service into a job.
 pub fn end(spec: &mut pb::ServiceSpec) {
     let mode = match spec.mode() {
         Mode::Unspecified | Mode::Replicated => Mode::ReplicatedJob,

@@ -1,5 +1,5 @@
-//! What follows when a container has ended by itself: which services are jobs, and which may end although they are
-//! none. Known once all services are read, since others may wait for an end.
+//! What happens when a container exits by itself: which services are jobs, and which others may exit. This is decided
+//! after all services are read, since one may wait for another to complete.
 
 use cluster_pb::types::v1::restart_policy::Condition;
 
@@ -22,9 +22,9 @@ pub fn decide(
             Condition::OnFailure => {}
             // Jobs do not start again after they have done their work.
             _ if is_job => restart.condition = Condition::None.into(),
-            // What is never started again is a job, unless it serves others, as a database for tests does.
+            // A service that is never restarted is a job, unless it serves others, as a database for tests does.
             Condition::None if !serves => deploy::end(&mut member.spec),
-            // Written for one machine: what ended well is not started again. A swarm would do so for ever.
+            // The file was written for one machine, where a successful exit is final. Swarm would restart it for ever.
             Condition::Unspecified if part.get("deploy").is_none() => {
                 restart.condition = Condition::OnFailure.into();
             }

@@ -12,8 +12,8 @@ use crate::values::environment::{key_of, put};
 use crate::values::template;
 use crate::{Meaning, Problem, SourcePlace, Unset, Value, meaning, read_env_file};
 
-/// As Compose has it: without quotes, with variables filled in, also those of the service's `own` environment; the
-/// last file wins.
+/// Reads `env_file` as Compose does: quotes are removed and variables are substituted, including those of the service's
+/// `own` environment. The last file wins.
 pub fn env_files(
     part: &Part<'_>,
     own: &BTreeMap<String, Option<String>>,
@@ -46,7 +46,8 @@ pub fn env_files(
     Ok(())
 }
 
-/// `label_file`: written as files of variables are, and known to each other alone. `labels` has the last word.
+/// Reads `label_file`, which has the format of `env_file`; these files see only each other's variables. `labels`
+/// overrides them.
 pub fn label_files(
     part: &Part<'_>,
     container: &mut pb::ContainerSpec,
@@ -90,7 +91,7 @@ fn pairs_of(
     Ok(read.pairs)
 }
 
-/// As `docker run` reads them: what is behind the equals sign is the value, whatever it is.
+/// As `docker run` reads them: everything after the equals sign is the value.
 fn raw_variables(text: &str) -> impl Iterator<Item = String> {
     let lines = text.lines().map(str::trim_start);
     lines.filter(|line| !line.starts_with('#') && line.contains('=')).map(str::to_owned)
@@ -106,7 +107,7 @@ pub fn environment(
         if key.is_empty() {
             continue;
         }
-        // A key alone takes the value from here, or is not set at all, whatever a file says.
+        // A key alone takes its value from this machine's environment, or is unset, even if a file sets it.
         let Some(value) = part.printed()?.or_else(|| objects.variable(key)) else {
             container.env.retain(|pair| key_of(pair) != key);
             notices.push(

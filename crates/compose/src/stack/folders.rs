@@ -1,13 +1,14 @@
 //! Folders beside the Compose file that hold data: volumes keep them.
 //!
-//! Docker makes a folder that is not there, and whoever mounts it or a folder within it sees the same files. So the
-//! outermost ones are volumes, and the others are parts of these. All services count, whatever their profiles.
+//! Docker creates a missing folder, and all services that mount it or a folder within it see the same files. So the
+//! outermost folders become volumes, and the others parts of these. All services count, whatever their profiles.
 //!
-//! What has files already is a volume, too, which begins with them: nobody can tell a program's settings from its data.
-//! Only where widely used programs are known to read alone ([`READ_ALONE`]) a folder binds no service to a node.
+//! A folder that already has files becomes a volume too, which starts with them: settings cannot be distinguished from
+//! data. The exceptions are places that widely used programs only read ([`READ_ALONE`]); such a folder binds no service
+//! to a node.
 //!
-//! *Guarantee.* A folder whose volume the cluster has keeps it, whatever the file says of others and whatever lies
-//! beside the file by now: nobody is led away from their data.
+//! *Guarantee.* A folder whose volume exists in the cluster keeps that volume, whatever the file says of other folders
+//! and whatever lies beside the file by now. No service loses sight of its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,7 +17,7 @@ use super::beside::{Beside, is_file};
 use super::objects::Objects;
 use super::part::Part;
 
-/// The folders that are volumes, each with the name of its own.
+/// The folders that are volumes, each with its volume's name.
 #[derive(Debug, Default)]
 pub struct Folders(BTreeMap<String, Kept>);
 
@@ -57,7 +58,7 @@ const READ_ALONE: [&str; 16] = [
     "/usr/share/nginx",
 ];
 
-/// Whether a container keeps nothing at this place.
+/// Whether containers are known to write nothing at this path.
 pub fn reads_alone(target: &str) -> bool {
     READ_ALONE.iter().any(|place| Path::new(target).starts_with(place))
 }
@@ -74,7 +75,7 @@ impl Folders {
                 .collect();
             sources.into_iter().for_each(|source| *users.entry(source).or_default() += 1);
         }
-        // What cannot be read is told where its service is read.
+        // Errors are reported later, when the service itself is read.
         for (_, service) in services.services().unwrap_or_default() {
             let mounts = service.get("volumes").and_then(|volumes| volumes.items().ok());
             let mounts = mounts.unwrap_or_default();
@@ -82,7 +83,7 @@ impl Folders {
                 paths.extend(place_for_data(mount, &mounts, &users, objects));
             }
         }
-        // A folder stands before what is in it.
+        // A folder sorts before its contents.
         paths.sort();
         let mut folders = Self::default();
         for path in paths {
@@ -97,7 +98,7 @@ impl Folders {
 
     pub fn find(&self, path: &str) -> Option<DataFolder> {
         let path = plain(path);
-        // Of those that have it, the innermost.
+        // The innermost of the folders that contain the path.
         self.0.iter().rev().find_map(|(outer, kept)| {
             let subpath = match outer.as_str() {
                 "" => path.as_str(),
@@ -132,8 +133,8 @@ pub fn volume_of(path: &str, objects: &Objects<'_>) -> String {
     objects.own_name(&key_of(&plain(path)))
 }
 
-/// The part of a volume's name that stands for a folder: always the same, of each folder another, and none that a file
-/// gives to a volume itself.
+/// The part of a volume's name that stands for a folder. It is stable, differs for each folder, and cannot be the name
+/// of a declared volume.
 fn key_of(path: &str) -> String {
     const LONGEST: usize = 30;
     let is_good = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
@@ -145,12 +146,12 @@ fn key_of(path: &str) -> String {
         return format!(".{key}");
     }
     let key: String = key.chars().map(|c| if is_good(c) || c == '.' { c } else { '-' }).collect();
-    // The end of a path tells more than its beginning.
+    // The end of a path is more specific than its beginning.
     let key = key[key.len().saturating_sub(LONGEST)..].trim_matches(['.', '-', '_']);
     format!(".{key}-{:08x}", crc32fast::hash(path.as_bytes()))
 }
 
-/// Folders below a mount's place that other mounts are over.
+/// The folders below a mount's target that other mounts cover.
 pub fn hidden_below(target: &str, mounts: &[Part<'_>]) -> Vec<String> {
     let target = target.trim_end_matches('/');
     let others = mounts.iter().filter_map(|other| other.get("target")?.text().ok());
@@ -173,7 +174,7 @@ fn place_for_data(
     let hidden = hidden_below(text("target").unwrap_or_default(), mounts);
     let is_for_data = || match objects.look_without(&path, &hidden, mount) {
         Ok(Beside::Nothing) => !is_file(&path),
-        // What one service writes there others may have to find.
+        // Other services may need to see what one writes there.
         Ok(Beside::Folder(_)) => {
             users.get(&plain(&path)).is_some_and(|users| *users > 1)
                 || !reads_alone(text("target").unwrap_or_default())

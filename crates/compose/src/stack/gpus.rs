@@ -7,7 +7,7 @@ use super::part::Part;
 use crate::values::digits;
 use crate::{Problem, Value};
 
-/// What NVIDIA's tools call them in the file that they write.
+/// The kind of device in the CDI file that NVIDIA's tools write.
 const KIND: &str = "nvidia.com/gpu";
 
 /// The devices that a service asks for.
@@ -37,7 +37,7 @@ pub fn read(service: &Part<'_>, notices: &mut Vec<Notice>) -> Result<Vec<String>
     Ok(devices)
 }
 
-/// Only nodes that have such devices, as their workers say.
+/// Constraints for nodes whose workers report such devices.
 pub fn constraints(devices: &[String]) -> Vec<String> {
     let kinds = devices.iter().filter_map(|device| device.split_once('='));
     let kinds: BTreeSet<String> = kinds.map(|(kind, _)| kind.replace('/', ".")).collect();
@@ -68,7 +68,7 @@ fn device(part: &Part<'_>, notices: &mut Vec<Notice>) -> Result<Vec<String>, Pro
     }
 }
 
-/// As many as are wanted, from the first on: services share them, as on one machine.
+/// That many devices, counted from the first: services share them, as on one machine.
 fn first(count: &Part<'_>) -> Result<Vec<String>, Problem> {
     match count.text()? {
         "all" | "-1" => Ok(vec![named("all")]),
@@ -79,7 +79,7 @@ fn first(count: &Part<'_>) -> Result<Vec<String>, Problem> {
     }
 }
 
-/// Images for NVIDIA's runtime say by a variable which they want.
+/// Images for NVIDIA's runtime name their devices in a variable.
 fn visible(service: &Part<'_>) -> Vec<String> {
     const VARIABLE: &str = "NVIDIA_VISIBLE_DEVICES";
     let pairs = service.get("environment").and_then(|part| part.pairs().ok()).unwrap_or_default();

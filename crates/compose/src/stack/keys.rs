@@ -1,11 +1,11 @@
-//! Keys of services that change nothing here, and those that nobody knows.
+//! Keys of services that have no effect here, and unknown ones.
 
 use super::Notice;
 use super::container::OPTIONS;
 use super::part::{Part, unknown};
 use crate::Problem;
 
-/// Keys that change nothing here, and what that means; nothing is said where it means nothing.
+/// Keys without effect, each with its notice; empty where users lose nothing.
 const IGNORED: [(&str, &str); 36] = [
     ("annotations", "not honoured: only labels are kept"),
     ("attach", ""),
@@ -45,7 +45,7 @@ const IGNORED: [(&str, &str); 36] = [
     ("pid", "containers do not see the processes of others"),
 ];
 
-/// Keys that would do harm if they were left out, with the way out.
+/// Keys that cannot be ignored safely, each with an alternative.
 const REFUSED: [(&str, &str); 7] = [
     (
         "pre_start",
@@ -106,7 +106,7 @@ pub fn is_known(key: &str) -> bool {
     honoured().any(|known| known == key) || IGNORED.iter().any(|(known, _)| *known == key)
 }
 
-/// Refuses a key that Compose does not have, or that nothing can take the place of.
+/// Refuses a key that Compose does not have, or that cannot be ignored safely.
 pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
     if let Some((_, way_out)) = REFUSED.iter().find(|(known, _)| *known == key) {
         return Err(part.refuse(format!("cannot be honoured on a cluster; {way_out}")));
@@ -117,7 +117,7 @@ pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
     if known.contains(&key) { Ok(()) } else { Err(unknown(part, &known)) }
 }
 
-/// Says what becomes of a key that is not honoured.
+/// Adds the notice for a key that is not honoured.
 pub fn ignore(key: &str, part: &Part<'_>, notices: &mut Vec<Notice>) {
     // What every container has anyway.
     if part.text().is_ok_and(|text| ["private", "shareable"].contains(&text)) {

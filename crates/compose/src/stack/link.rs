@@ -1,4 +1,4 @@
-//! What services say about each other: `links`, `volumes_from`, and who waits for whom.
+//! Relations between services: `links`, `volumes_from`, and dependencies.
 
 use std::collections::BTreeSet;
 
@@ -9,11 +9,11 @@ use super::part::Part;
 use super::{Dependency, StackService, Until, deploy};
 use crate::Problem;
 
-/// Letters of a list of services, where one is missing.
+/// The length of the list of services in an error about a missing one.
 const NAMED_MAX: usize = 100;
 
-/// What services say about each other: links are names and an order, and what somebody waits for to complete is
-/// a job.
+/// Applies the relations between services. Links add names and an order; a service that must complete before another
+/// starts is a job.
 pub fn link(
     services: &Part<'_>,
     chosen: &[(&str, Part<'_>)],
@@ -68,7 +68,7 @@ pub fn link(
     Ok(())
 }
 
-/// Why no service that runs is called so.
+/// Explains why none of the chosen services has this name.
 fn absent(name: &str, services: &Part<'_>) -> String {
     let all = services.services().unwrap_or_default();
     let Some((_, part)) = all.iter().find(|(key, _)| *key == name) else {
@@ -94,7 +94,7 @@ fn share_network(
 ) -> Result<(), Problem> {
     let text = mode.text()?;
     let Some(mut owner) = network_owner(text, chosen) else { return Ok(()) };
-    // It may use the network of yet another one.
+    // That service may in turn use the network of a third.
     let mut seen = vec![key];
     while let Some((_, next)) = chosen.iter().find(|(known, _)| *known == owner)
         && let Some(next) = next.get("network_mode")
@@ -151,7 +151,7 @@ fn network_owner<'a>(text: &'a str, chosen: &[(&'a str, Part<'a>)]) -> Option<&'
     }
 }
 
-/// `SERVICE[:ro]`: what another service mounts, but for places that this one has something at.
+/// `SERVICE[:ro]`: takes over another service's mounts, except at targets that this one already mounts.
 fn take_mounts(
     item: &Part<'_>,
     to: &str,

@@ -17,13 +17,13 @@ use crate::values::amount::bytes;
 
 const KEYS: [&str; 9] =
     ["type", "source", "target", "read_only", "bind", "volume", "tmpfs", "image", "consistency"];
-/// Types that Compose knows and a cluster has not, with the way out.
+/// Types of Compose that a cluster does not have, each with an alternative.
 const OTHER_TYPES: [(&str, &str); 3] = [
     ("image", "let a service with that image copy the files into a volume before"),
     ("cluster", "write `type: volume`: the cluster's own volumes follow their tasks"),
     ("npipe", "there are no workers on Windows"),
 ];
-/// The same on each machine, as far as programs care.
+/// Paths that every machine has, and that are the same for a program's purposes.
 const OF_MACHINES: [&str; 9] = [
     "/",
     "/dev",
@@ -203,8 +203,8 @@ fn is_of_machines(source: &str) -> bool {
     OF_MACHINES.contains(&source)
 }
 
-/// Whether a container is a database, by the names of image and program: others use the image as a client. Docker keeps
-/// what is in the image's own volumes when it starts a container again.
+/// Whether a container is a database server, judged by image and program; other containers use the same image as a
+/// client. Docker keeps the contents of an image's own volumes when it restarts a container.
 pub fn keeps_data(container: &pb::ContainerSpec) -> bool {
     const SERVERS: [&str; 4] = ["mariadbd", "mongod", "mysqld", "postgres"];
     const DATABASES: [&str; 14] = [
@@ -229,7 +229,7 @@ pub fn keeps_data(container: &pb::ContainerSpec) -> bool {
         && DATABASES.contains(&name.split([':', '@']).next().unwrap_or_default())
 }
 
-/// Folders of nodes that several services mount: they see the same files on the same node alone.
+/// Notices for folders of nodes that several services mount: they see the same files only on the same node.
 pub fn of_several(services: &[(&str, Part<'_>)]) -> Vec<Notice> {
     let mut folders: BTreeMap<String, Vec<(&str, Part<'_>)>> = BTreeMap::new();
     for (key, service) in services {

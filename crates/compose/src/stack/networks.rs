@@ -18,7 +18,7 @@ pub fn read(
         match mode.text()? {
             own @ ("host" | "none") => return Ok(alone(own)),
             "" | "bridge" | "default" => {}
-            // Whose network that is, is known when all services are.
+            // The owner of that network is resolved after all services are read.
             shared if shared.starts_with("service:") || shared.starts_with("container:") => {
                 return Ok(alone(shared));
             }
@@ -60,7 +60,7 @@ pub fn read(
                 _ => return Err(unknown(&part, &["aliases", "ipv4_address", "ipv6_address"])),
             }
         }
-        // `host` and `none` may be named here, too, and have no names.
+        // `host` and `none` may be named here too; they have no aliases.
         let is_apart = cluster_model::network::is_reserved(&attachment.network);
         for name in own_names.iter().filter(|_| !is_apart) {
             if !attachment.aliases.contains(name) {
@@ -72,7 +72,7 @@ pub fn read(
     Ok(attachments)
 }
 
-/// Others use the names of the container as they use the service's.
+/// Other services use the container's names as they use the service's.
 fn own_names(service: &Part<'_>, notices: &mut Vec<Notice>) -> Result<Vec<String>, Problem> {
     let mut names = Vec::new();
     for part in ["container_name", "hostname"].iter().filter_map(|key| service.get(key)) {
@@ -83,7 +83,7 @@ fn own_names(service: &Part<'_>, notices: &mut Vec<Notice>) -> Result<Vec<String
         match cluster_model::validate::name("", name) {
             _ if is_known => {}
             Ok(()) => names.push(name.to_owned()),
-            // Each task has another.
+            // A template gives each task another name.
             Err(_) if name.contains("{{") => {}
             Err(invalid) => {
                 notices.push(part.notice(format!("leads nowhere: {}", invalid.problem)))

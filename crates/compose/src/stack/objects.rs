@@ -1,4 +1,4 @@
-//! What services share: networks, volumes, secrets and configs. Only what a service uses is made.
+//! What services share: networks, volumes, secrets and configs. Only objects that a service uses are created.
 
 mod networks;
 
@@ -27,7 +27,7 @@ pub struct Objects<'a> {
     networks: BTreeSet<String>,
     files: Vec<StoredFile>,
     externals: Vec<External>,
-    /// Names of those that were made of files, by the files' paths.
+    /// The names of secrets and configs that were made from files, by the files' paths.
     sent: BTreeMap<(FileKind, String), String>,
     missing: Vec<Problem>,
     folders: Folders,
@@ -58,7 +58,7 @@ impl<'a> Objects<'a> {
         (self.around.variables)(name)
     }
 
-    /// Notes what the stack needs to run and what is not here, such as a file. The rest can be looked at without it.
+    /// Records something that the stack needs but this machine lacks, such as a file. The rest can still be inspected.
     pub fn misses(&mut self, problem: Problem) {
         self.missing.push(problem);
     }
@@ -73,12 +73,12 @@ impl<'a> Objects<'a> {
         self.folders.below(path)
     }
 
-    /// Whether the cluster has a volume, as far as it was asked.
+    /// Whether the cluster is known to have a volume.
     pub fn has_volume(&self, name: &str) -> bool {
         self.around.volumes.contains(name)
     }
 
-    /// A path of a mount, from the Compose file on if it leads into its folder: `$PWD/data` is `data`.
+    /// A mount's path, made relative if it is in the Compose file's folder: `$PWD/data` becomes `data`.
     pub fn relative(&self, path: &str) -> String {
         let inside = || {
             let folder = self.around.folder.canonicalize().ok()?;
@@ -111,7 +111,7 @@ impl<'a> Objects<'a> {
         let build = self.declared("services", service).and_then(|service| service.get("build"));
         let Some(build) = build else { return false };
         let context = build.get("context").and_then(|context| context.text().ok()).unwrap_or(".");
-        // `./src` and `src` are the same, and `.` has all that does not lead out of it.
+        // `./src` and `src` are the same, and `.` contains every path that does not leave it.
         let plain =
             |path: &str| Path::new(path).strip_prefix(".").map_or(path.into(), PathBuf::from);
         let (context, path) = (plain(context), plain(path));
@@ -123,12 +123,12 @@ impl<'a> Objects<'a> {
         (LABEL.to_owned(), self.around.name.to_owned())
     }
 
-    /// Services are found by what follows the stack's name, so nothing is left out of it.
+    /// Services are looked up by what follows the stack's name, so the key is never shortened.
     pub fn service_name(&self, key: &str) -> String {
         format!("{}_{key}", self.around.name)
     }
 
-    /// Of any other object. What would be too long ends with a checksum.
+    /// The name of any other object. One that would be too long is shortened, and ends with a checksum.
     pub fn own_name(&self, key: &str) -> String {
         let name = self.service_name(key);
         match name.len() > NAME_MAX && name.is_ascii() {
@@ -140,7 +140,7 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// What the top of the file says of an object, also if that is nothing.
+    /// An object's declaration at the top of the file, even an empty one.
     fn declared(&self, section: &str, key: &str) -> Option<Part<'a>> {
         let node = self.whole.node.map()?.get(section)?.map()?.get(key)?;
         Some(Part { path: format!("{section}.{key}"), node })
@@ -154,7 +154,7 @@ impl<'a> Objects<'a> {
         })
     }
 
-    /// The cluster's name for an object, and whether others made it.
+    /// The cluster's name for an object, and whether it is external.
     fn name_of(&self, key: &str, declared: &Part<'_>) -> Result<(String, bool), Problem> {
         let external = declared.get("external").map(|part| part.switch()).transpose()?;
         let is_external = external.unwrap_or(false);
@@ -174,7 +174,7 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// The name of a volume, and how it is made if there is none yet.
+    /// The name of a volume, and the spec to create it with if it does not exist.
     pub fn volume(
         &mut self,
         key: &str,
@@ -295,7 +295,7 @@ impl<'a> Objects<'a> {
             FileKind::Secret => content,
             FileKind::Config => of_some_length(content),
         };
-        // Secrets without placeholders were stored as what they are, and cannot become templates.
+        // Secrets without placeholders were stored as plain secrets, and cannot become templates.
         template &= kind == FileKind::Config || content.windows(2).any(|pair| pair == b"{{");
         let place = declared.node.place.clone();
         self.files.push(StoredFile { kind, name: name.clone(), content, template, place });
@@ -307,7 +307,7 @@ impl<'a> Objects<'a> {
         let found = self.look(path, part)?;
         let Beside::File(Sent { content, .. }) = found else {
             self.misses(part.refuse(format!("there is no file {path}")));
-            // Only to be looked at.
+            // A stand-in, so that the rest of the stack can be inspected.
             return Ok(vec![b'\n']);
         };
         match content.len() > kind.bytes_max() {
@@ -333,7 +333,7 @@ impl<'a> Objects<'a> {
         beside::look(&place, hidden).map_err(|problem| part.refuse(problem))
     }
 
-    /// A file that lies beside the Compose file becomes a config or a secret; its name.
+    /// Turns a file beside the Compose file into a config or a secret, and returns its name.
     pub fn send(&mut self, path: &str, kind: FileKind, content: Vec<u8>, node: &Node) -> String {
         if let Some(name) = self.sent.get(&(kind, path.to_owned())) {
             return name.clone();
@@ -352,12 +352,12 @@ impl<'a> Objects<'a> {
         name
     }
 
-    /// A name for the file at a path. Different paths may read the same, and long ones do not fit.
+    /// An unused name for the file at a path. Different paths may give the same name, and long ones do not fit.
     fn unused(&self, path: &str) -> String {
         let (stack, path) = (self.own_name(""), slug(path));
         let numbered = (1..).map(|number: u32| {
             let end = if number == 1 { String::new() } else { format!("-{number}") };
-            // The end of a path tells more than its beginning.
+            // The end of a path is more specific than its beginning.
             let room = NAME_MAX.saturating_sub(stack.len() + end.len());
             let key = path[path.len().saturating_sub(room)..].trim_matches(['-', '.', '_']);
             format!("{key}{end}")
@@ -378,7 +378,7 @@ impl<'a> Objects<'a> {
     }
 }
 
-/// The cluster stores no empty file. To whoever reads one, an empty line says as little.
+/// The cluster stores no empty file. Programs read an empty line the same way.
 fn of_some_length(mut content: Vec<u8>) -> Vec<u8> {
     if content.is_empty() {
         content.push(b'\n');

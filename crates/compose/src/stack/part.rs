@@ -1,4 +1,4 @@
-//! A part of a Compose file with its path, so that whatever is wrong is said with line and key.
+//! A part of a Compose file with its path, so that errors can name line and key.
 
 use cluster_input::quote::shown;
 
@@ -108,7 +108,7 @@ impl<'a> Part<'a> {
         }
     }
 
-    /// Where the keys are the user's own: also those that begin with `x-`.
+    /// As [`Self::entries`], for maps whose keys users choose: includes those that begin with `x-`.
     pub fn named(&self) -> Result<Vec<(&'a str, Part<'a>)>, Problem> {
         match &self.node.value {
             Value::Map(map) => {
@@ -142,7 +142,7 @@ impl<'a> Part<'a> {
     }
 }
 
-/// The refusal of a key that nobody knows.
+/// The error for an unknown key.
 pub fn unknown(part: &Part<'_>, known: &[&str]) -> Problem {
     let key = part.path.rsplit('.').next().unwrap_or_default();
     let near = known.iter().map(|known| (strsim::osa_distance(key, known), *known)).min();

@@ -15,10 +15,11 @@ use super::{
 use crate::Problem;
 use crate::values::port::publish;
 
-/// Of a machine for itself, beside 127.0.0.0/8. The last is where Docker's containers find theirs.
+/// Addresses at which a machine reaches only itself, beside 127.0.0.0/8. The last is the host as Docker's containers
+/// see it.
 const OWN_ADDRESSES: [&str; 3] = ["::1", "localhost", "172.17.0.1"];
 
-/// Keys of `deploy` that Docker honours in clusters alone: who wrote one expects what clusters do.
+/// Keys of `deploy` that Docker honours only in a swarm: a file with one of them was written for a cluster.
 const FOR_CLUSTERS: [&str; 7] = [
     "endpoint_mode",
     "labels",
@@ -109,7 +110,7 @@ pub fn read(
     }
     let options = container.options.get_or_insert_default();
     options.networks = networks::read(part, objects, notices)?;
-    // Without Swarm, Docker only says what a check finds. Many cannot be passed in time, or never.
+    // Without Swarm, Docker only reports the result of a check. Many checks in such files pass late, or never.
     options.keep_unhealthy = !is_for_clusters;
     if options.networks.first().is_some_and(|one| one.network == HOST_NETWORK)
         && let Some(ports) = part.get("ports").filter(|_| !member.spec.ports.is_empty())
@@ -187,7 +188,7 @@ fn pull_policy(part: &Part<'_>) -> Result<Resolve, Problem> {
     }
 }
 
-/// `deploy.restart_policy` has the last word.
+/// `deploy.restart_policy` overrides `restart`.
 fn has_policy(service: &Part<'_>) -> bool {
     service.get("deploy").is_some_and(|deploy| deploy.get("restart_policy").is_some())
 }
@@ -225,7 +226,7 @@ fn image(
     }
 }
 
-/// An image that the file does not name.
+/// The name of a built image, if the file gives none.
 fn built_name(key: &str, objects: &Objects<'_>) -> String {
     objects.service_name(key).to_lowercase()
 }
@@ -258,7 +259,7 @@ fn build(
             }
             "target" => build.target = Some(part.text()?.to_owned()),
             "args" => {
-                // A key alone takes the value from here.
+                // A key alone takes its value from this machine's environment.
                 let args = part.pairs()?.into_iter();
                 let value =
                     |key: &str, value: Option<String>| value.or_else(|| objects.variable(key));
@@ -308,7 +309,7 @@ fn ports(
                 }
             }
         }
-        // What was meant for one machine alone is not opened to others.
+        // A port that was meant for one machine alone is not opened to others.
         if address.starts_with("127.") || OWN_ADDRESSES.contains(&address) {
             notices.push(item.notice(format!(
                 "not published: {address} is each node's own; services reach it by name. Without the address the \
@@ -356,7 +357,7 @@ fn dependencies(
                 return Err(part.refuse(format!("condition is {conditions}")));
             }
         };
-        // Who uses another's network ends with it anyway.
+        // A service that uses another's network restarts with it anyway.
         let restart = part.get("restart").filter(|_| on != shares_network_of);
         if let Some(restart) = restart.filter(|part| part.switch().unwrap_or(true)) {
             notices.push(

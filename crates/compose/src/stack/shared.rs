@@ -9,9 +9,8 @@ use cluster_pb::types::v1::mount::Kind;
 use super::part::Part;
 use super::{Notice, StackService};
 
-/// Where other services use the data of replicas, there is one folder for all, on one node. Replicas that are alone with
-/// theirs have one each: databases need that.
-/// What the cluster has already stays as it is.
+/// Replicas whose data other services use get one folder for all, on one node. Replicas that are alone with their data
+/// get one folder each, as databases need. Existing volumes stay as they are.
 pub fn decide(
     chosen: &[(&str, Part<'_>)],
     members: &mut [StackService],
@@ -31,7 +30,7 @@ pub fn decide(
     users.retain(|volume, _| !present.contains(volume));
     let mut notices = Vec::new();
     for (volume, users) in users {
-        // Tasks on all nodes each have that of their node.
+        // Global services use the part on each task's node.
         let is_everywhere = |(key, _): &(String, u32)| {
             members.iter().any(|member| member.key == *key && member.is_global())
         };
@@ -68,10 +67,10 @@ fn share(volume: &str, members: &mut [StackService]) {
     }
 }
 
-/// A service that shares one volume with this and one with that other runs only where both are.
+/// A service that shares two volumes, each with another service, can run only where both volumes are.
 fn stay_together(members: &mut [StackService], users: &BTreeMap<String, Vec<(String, u32)>>) {
     const STRONGEST: i32 = 100;
-    /// More would say the same.
+    /// More affinities would not change the placement.
     const NEAR_MAX: usize = 16;
     let shared = users.values().filter(|users| users.len() > 1);
     let shared: Vec<BTreeSet<&str>> =
@@ -87,7 +86,7 @@ fn stay_together(members: &mut [StackService], users: &BTreeMap<String, Vec<(Str
     }
     let names: BTreeMap<String, String> =
         members.iter().map(|member| (member.key.clone(), member.spec.name.clone())).collect();
-    // With one volume its home decides.
+    // With one volume, its node decides.
     for (group, _) in groups.into_iter().filter(|(_, volumes)| *volumes > 1) {
         for member in members.iter_mut().filter(|member| group.contains(member.key.as_str())) {
             let others =
@@ -102,7 +101,7 @@ fn stay_together(members: &mut [StackService], users: &BTreeMap<String, Vec<(Str
     }
 }
 
-/// Not those of a server.
+/// Without volumes that are mounted from a server.
 fn own_volumes(member: &StackService) -> impl Iterator<Item = &pb::Mount> {
     let container = member.spec.task.as_ref().and_then(|task| task.container.as_ref());
     let mounts = container.into_iter().flat_map(|container| &container.mounts);

@@ -20,7 +20,7 @@ pub fn name_files(files: &mut [StoredFile], members: &[StackService]) -> Result<
         };
         template::check(&file.content).map_err(|problem| match file.kind {
             FileKind::Config => refuse(problem),
-            // Of a secret not even a part is shown.
+            // Errors show no part of a secret.
             FileKind::Secret => {
                 let line = problem.split(':').next().unwrap_or_default();
                 refuse(format!("{line} has an unknown placeholder"))
@@ -37,14 +37,14 @@ pub fn name_files(files: &mut [StoredFile], members: &[StackService]) -> Result<
         let containers: Vec<(&str, &pb::ContainerSpec)> = containers.collect();
         let mut wrong = None;
         let named = template::renamed(&text, |named| match named {
-            // One that is not set is empty to Swarm.
+            // Swarm treats an unset variable as empty.
             Named::Variable(name) => {
                 let begins = format!("{name}=");
                 let mut variables = containers.iter().flat_map(|(_, container)| &container.env);
                 (!variables.any(|pair| pair.starts_with(&begins))).then(String::new)
             }
             Named::File(kind, name) => match of_cluster(kind, name, &containers) {
-                // Another way to write the same would be a new version, with new tasks.
+                // Rewriting it without need would create a new version, and replace tasks.
                 Ok(other) if other == name => None,
                 Ok(other) => Some(format!("{{{{{} \"{other}\"}}}}", kind.name())),
                 Err(problem) => {
@@ -65,7 +65,7 @@ fn files_of(container: &pb::ContainerSpec) -> &[pb::FileUse] {
     container.options.as_ref().map(|options| options.files.as_slice()).unwrap_or_default()
 }
 
-/// The cluster's name for what services have under this one: by its place, or else by the name itself.
+/// The cluster's name for the secret or config that services know by this name: matched by target, or else by name.
 fn of_cluster(
     kind: FileKind,
     name: &str,

@@ -2,7 +2,7 @@
 
 use super::{digits, shown};
 
-/// A thousandth of a core, as the managers have it.
+/// A thousandth of a core, the least that managers accept.
 const CPU_MIN: u64 = 1_000_000;
 
 /// Bytes. K, M, G and T are binary, as Docker has them: `64M`, `64MB`, `64Mi` and `64MiB` are the
@@ -74,7 +74,7 @@ pub fn ratio(text: &str) -> Result<u32, String> {
     })
 }
 
-/// A count of something that the flag's name tells.
+/// A plain count.
 pub fn count(text: &str) -> Result<u32, String> {
     digits(text)
         .ok_or_else(|| format!("`{}` is not a number; write 0, 1, 2 and so on", shown(text)))

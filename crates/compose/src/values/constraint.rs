@@ -23,7 +23,7 @@ pub fn constraint(text: &str) -> Result<String, String> {
     })
 }
 
-/// One that a service has, to remove it: also what can no longer be added.
+/// Parses a constraint that is to be removed. Accepts also those that can no longer be added.
 pub fn existing(text: &str) -> Result<String, String> {
     parse(text).map(|read| read.to_string())
 }
@@ -46,7 +46,7 @@ fn parse(text: &str) -> Result<Constraint, String> {
     text.parse::<Constraint>().map_err(|error| error.to_string())
 }
 
-/// Conditions and quotes inside a value are hardly meant as part of it.
+/// Conditions and quotes inside a value are probably mistakes.
 fn check(text: &str, key: &Key, value: &str) -> Result<(), String> {
     if ["&&", "||", "==", "!="].iter().any(|sign| value.contains(sign)) {
         return Err(format!(

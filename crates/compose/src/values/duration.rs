@@ -35,7 +35,7 @@ pub fn or_off(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A duration that can be taken back: empty or 0 is none.
+/// A duration that can be reset: empty or 0 means none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span(pub Option<u64>);
 
@@ -46,7 +46,7 @@ pub fn span(text: &str) -> Result<Span, String> {
     }
 }
 
-/// As [`span`], but 0 makes no sense.
+/// As [`span`], but 0 is refused.
 pub fn span_above_zero(text: &str) -> Result<Span, String> {
     match span(text)? {
         Span(None) if !text.is_empty() => {

@@ -4,7 +4,7 @@ pub mod file;
 
 use cluster_input::quote::shown;
 
-/// Adds a pair; the key's earlier pair goes, its place stays.
+/// Adds a pair. One with the same key is replaced in its position.
 pub fn put(all: &mut Vec<String>, pair: String) {
     let key = key_of(&pair).to_owned();
     match all.iter_mut().find(|other| key_of(other) == key) {

@@ -13,7 +13,7 @@ pub enum Moment {
 }
 
 impl Moment {
-    /// In milliseconds since 1970, for whom it is now so late.
+    /// In milliseconds since 1970, given the current time.
     pub fn at_ms(self, now_ms: u64) -> u64 {
         match self {
             Self::Ago(ago) => {

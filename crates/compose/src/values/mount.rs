@@ -112,7 +112,7 @@ pub fn option(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// At commas, but for those between double quotes, as Docker has it: `"volume-opt=o=addr=10.0.0.9,rw"`.
+/// Splits at commas outside of double quotes, as Docker does: `"volume-opt=o=addr=10.0.0.9,rw"`.
 fn parted(text: &str) -> Result<Vec<String>, String> {
     let (mut parts, mut quoted) = (vec![String::new()], false);
     for character in text.chars() {

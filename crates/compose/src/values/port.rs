@@ -124,7 +124,7 @@ pub fn port(text: &str) -> Result<u32, String> {
     }
 }
 
-/// The default is left out, as managers of every release tell it.
+/// The default is left unspecified, as managers of every release return it.
 fn read_protocol(protocol: &str) -> Result<Protocol, String> {
     match protocol.trim().to_ascii_lowercase().as_str() {
         "tcp" => Ok(Protocol::Unspecified),

@@ -1,5 +1,5 @@
-//! What a probe does: `--health-cmd`, `--health-http PORT[/path]`, `--health-tcp PORT`. An empty
-//! value takes the probe back.
+//! What a probe does: `--health-cmd`, `--health-http PORT[/path]`, `--health-tcp PORT`. An empty value removes the
+//! probe.
 
 use cluster_pb::types::v1::probe::{Check, Exec, Http, Tcp};
 

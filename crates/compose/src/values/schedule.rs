@@ -1,5 +1,5 @@
-//! `--schedule "*/5 * * * *"`. The managers know calendars; here crontab's words become fields, which
-//! all of them read.
+//! `--schedule "*/5 * * * *"`. Managers evaluate schedules; here crontab's nicknames become fields, which managers of
+//! every release read.
 
 use super::shown;
 

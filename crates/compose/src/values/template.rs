@@ -2,8 +2,8 @@
 
 use cluster_model::files::template::{sample, sample_variable};
 
-/// The first placeholder in a variable that looks like Docker's, and is none that is filled in. Templates of others,
-/// such as formats of logs, are none of ours.
+/// The first placeholder in a variable that looks like Docker's but is not filled in. Templates of other programs, such
+/// as log formats, are ignored.
 pub fn unknown(text: &str) -> Option<String> {
     left_in(&sample_variable(text))
 }

@@ -19,7 +19,7 @@ impl Objects<'_> {
         };
         let (name, is_external) = self.name_of(key, &declared)?;
         match is_external {
-            // Docker's name for the node's own, and for none.
+            // Docker's names for the node's own network, and for none.
             true if name == "host" || name == "none" => {}
             true => self.external(ExternalKind::Network, &name, &declared),
             false => {
@@ -45,7 +45,7 @@ impl Objects<'_> {
             match key {
                 "name" | "external" | "attachable" | "enable_ipv4" => {}
                 "driver" => match part.text()? {
-                    // One machine's bridge is the network of the whole cluster here.
+                    // What is a bridge on one machine is a network of the whole cluster here.
                     "" | "overlay" | "bridge" | "default" => {}
                     other => {
                         let problem = format!(
@@ -112,7 +112,7 @@ impl Objects<'_> {
     }
 }
 
-/// Whether the cluster could take a network's addresses from there.
+/// Whether the cluster can take a network's addresses from this subnet.
 fn is_usable(name: &str, subnet: cluster_model::network::Range) -> bool {
     let spec = cluster_model::network::NetworkSpec {
         name: name.to_owned(),

@@ -1,6 +1,5 @@
-//! Files for `--env-file`, as Docker reads them: `KEY=VALUE` or `KEY` a line, values to the end of the
-//! line as they are. What Docker Compose reads otherwise is told, so that nobody has to find it out
-//! in a container.
+//! Files for `--env-file`, as Docker reads them: `KEY=VALUE` or `KEY` on each line, with the value unchanged to the end
+//! of the line. Lines that Docker Compose would read differently get a warning.
 
 use std::fmt;
 
@@ -17,7 +16,7 @@ pub struct Line {
     pub doubt: Option<Doubt>,
 }
 
-/// What may not be what was meant.
+/// A probable mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Doubt {
     Quotes,
@@ -37,7 +36,7 @@ impl fmt::Display for Doubt {
     }
 }
 
-/// All variables, or what is wrong with a line: its number and words.
+/// Returns all variables, or the number of a bad line and its problem.
 pub fn lines(text: &str) -> Result<Vec<Line>, (usize, String)> {
     let numbered = (1..).zip(text.lines().map(str::trim_start));
     let kept = numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
