@@ -1,5 +1,5 @@
-//! Objects as `--output json` shows them. Names and types here are promised to scripts: fields may
-//! be added, never renamed, removed or retyped. Texts that are not there are empty, numbers null.
+//! Objects as `--output json` shows them. Names and types here are promised to scripts: fields may be added, never
+//! renamed, removed or retyped. Absent texts are empty, absent numbers null.
 
 mod history;
 mod node;

@@ -1,5 +1,5 @@
-//! What a request says that managers of an earlier release do not know. They would pass over it without a word, so it is
-//! not sent to them.
+//! Fields of requests that managers of an earlier release do not know. They would silently ignore them, so such requests
+//! are not sent to them.
 
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
@@ -19,7 +19,7 @@ impl Newer {
         self.0.is_empty()
     }
 
-    /// Refuses what a manager that understands so much would pass over.
+    /// Refuses the first field that a manager of this level would ignore.
     pub fn check(&self, understands: u32) -> Result<(), Failure> {
         let Some((_, field)) = self.0.iter().find(|(needs, _)| *needs > understands) else {
             return Ok(());
@@ -46,7 +46,7 @@ pub fn in_forecast(request: &pb::ForecastRequest) -> Newer {
     let Newer(mut fields) = match &request.change {
         Some(Change::Create(create)) => in_create(create),
         Some(Change::Update(update)) => in_update(update),
-        // Managers that do not know the removal of a service say so.
+        // Managers that do not know the removal of a service return an error.
         Some(Change::Node(_) | Change::Remove(_)) | None => Newer::default(),
     };
     fields.extend(request.then.iter().flat_map(|next| in_forecast(next).0));

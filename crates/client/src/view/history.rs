@@ -10,9 +10,9 @@ use super::{TaskSpecView, TaskView};
 pub struct RevisionView {
     pub revision: u32,
     pub created_at_ms: u64,
-    /// What the service asks for now.
+    /// Whether this is the service's current revision.
     pub current: bool,
-    /// Where a rollback without a number goes.
+    /// Whether a rollback without a number goes here.
     pub previous: bool,
     /// Tasks that run it.
     pub tasks: u32,

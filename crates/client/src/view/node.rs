@@ -49,7 +49,7 @@ pub struct NodeView {
 pub struct GenericView {
     pub kind: String,
     pub count: u64,
-    /// Empty: all of the kind are the same.
+    /// Empty if all resources of the kind are interchangeable.
     pub names: Vec<String>,
 }
 
@@ -122,7 +122,7 @@ pub struct ClusterView {
     pub workers_ready: u32,
     /// `spread` or `bin-pack`
     pub strategy: String,
-    /// Why tasks of silent nodes are not replaced; empty when all is well.
+    /// Why tasks of unresponsive nodes are not replaced; empty when all is well.
     pub storm: String,
     pub managers: Vec<ManagerView>,
     /// SHA-256 of the state at `index`.
@@ -151,10 +151,10 @@ pub struct ManagerView {
     /// Null when not known.
     pub lag: Option<u64>,
     pub version: String,
-    /// 0: none that is known.
+    /// 0: no snapshot is known.
     pub snapshot_at_ms: u64,
     pub snapshot_failure: String,
-    /// It had more to do than time within the last seconds.
+    /// Whether it was overloaded within the last seconds.
     pub busy: bool,
 }
 

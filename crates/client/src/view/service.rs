@@ -24,13 +24,13 @@ pub struct ServiceView {
     /// Tasks that there should be: of global modes, one for each node that takes part.
     pub desired: u32,
     pub running: u32,
-    /// Of jobs: slots that completed in the present run; of services: those that are not started again.
+    /// Of jobs: slots that completed in the current run; of services: slots that are not restarted.
     pub completed: u32,
     /// Tasks that still run an older revision.
     pub outdated: u32,
     pub image: String,
     pub ports: Vec<PortView>,
-    /// Where its name leads in the cluster's network; empty: nowhere yet.
+    /// The address that its name resolves to in the cluster's network; empty: none yet.
     pub address: String,
     pub revision: u32,
     /// Where a rollback goes; null: nowhere.
@@ -68,7 +68,7 @@ pub struct SpecView {
     pub task: TaskSpecView,
 }
 
-/// What a revision numbers.
+/// The part of a spec that a revision consists of.
 #[derive(Debug, Serialize)]
 pub struct TaskSpecView {
     pub container: ContainerView,
@@ -147,7 +147,7 @@ pub struct PortView {
     pub protocol: &'static str,
     /// `ingress` (every worker) or `host` (the task's own node)
     pub mode: &'static str,
-    /// Whom tasks take for the client: `visitor`, `node`, `proxy-v1`, `proxy-v2`
+    /// The client address that tasks see: `visitor`, `node`, `proxy-v1`, `proxy-v2`
     pub source: &'static str,
 }
 
@@ -281,7 +281,7 @@ impl From<pb::ContainerSpec> for ContainerView {
                 .stop_grace_period_ms
                 .unwrap_or(cluster_wire::spec::STOP_GRACE_PERIOD_MS),
             labels: container.labels,
-            // What a newer manager knows and this program does not cannot be shown.
+            // Values that only a newer manager knows cannot be shown.
             options: container_options_from_pb(*container.options.unwrap_or_default())
                 .unwrap_or_default(),
         }

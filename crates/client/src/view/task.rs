@@ -20,7 +20,7 @@ pub struct TaskView {
     pub observed_state: String,
     pub observed_at_ms: u64,
     pub error: String,
-    /// Why the managers want what they want.
+    /// The reason for its desired state.
     pub reason: String,
     /// Why it waits, or what is being done.
     pub message: String,
@@ -30,18 +30,18 @@ pub struct TaskView {
     pub created_at_ms: u64,
     pub started_at_ms: Option<u64>,
     pub not_before_ms: Option<u64>,
-    /// Of a running task: connections come to it.
+    /// Of a running task: whether it receives connections.
     pub ready: bool,
     /// Id of the older task of its slot that it starts beside; empty: none.
     pub beside: String,
     /// It ended several times in a row and waits before the next attempt.
     pub crash_loop: bool,
-    /// Its own in the cluster's network; empty: none.
+    /// Its address in the cluster's network; empty: none.
     pub address: String,
     pub version: u64,
 }
 
-/// What people call a task.
+/// The name by which users know a task.
 pub fn task_name(task: &pb::Task) -> String {
     match task.target_node_name.as_str() {
         "" => format!("{}.{}", task.service_name, task.slot),
