@@ -58,7 +58,7 @@ impl Cli {
     }
 }
 
-/// Without what nobody reads: 10,000 characters of a value, and flags that nobody gave.
+/// Removes noise from an error: most of a very long value, and lists of flags that were not given.
 fn tidied(mut error: clap::Error) -> clap::Error {
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg] {
         if let Some(ContextValue::String(text)) = error.get(kind)

@@ -85,7 +85,7 @@ pub enum Command {
     /// Print a shell completion script
     Completions(completions::Args),
 
-    // Docker's words for what nouns above have, too.
+    // Docker's names for verbs that the nouns above also have.
     /// List the tasks of all services
     #[command(hide = true)]
     Ps(ps::Args),

@@ -17,7 +17,7 @@ pub use crate::commands::completions::script;
 use crate::commands::stack::stack_of;
 use crate::invocation::wait;
 
-/// A shell stands still meanwhile.
+/// The shell blocks meanwhile.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// What an argument names.
@@ -31,8 +31,8 @@ enum Kind {
     Context,
 }
 
-/// Answers a shell that asks, and ends the program then.
-pub fn answer() {
+/// If a shell asks for completions, prints them and ends the program.
+pub fn complete_if_asked() {
     CompleteEnv::with_factory(|| with_names(Cli::command())).var(VARIABLE).complete();
 }
 
@@ -62,7 +62,7 @@ fn kind(noun: &str, arg: &Arg) -> Option<Kind> {
     }
 }
 
-/// Nothing at all when the cluster does not answer: a shell has no place for reasons.
+/// Returns nothing if the cluster does not respond: a shell has no place to show errors.
 fn names(kind: Kind) -> Vec<CompletionCandidate> {
     let names = match kind {
         Kind::Context => Store::of_user().and_then(|store| store.names()),
@@ -97,7 +97,7 @@ async fn of_cluster(kind: Kind) -> Result<Vec<String>, Error> {
     tokio::time::timeout(PATIENCE, look).await.map_err(late)?
 }
 
-/// The cluster that the line so far speaks of.
+/// The context that the line so far selects.
 fn selection(words: impl Iterator<Item = impl AsRef<OsStr>>) -> Selection {
     let mut selection = Selection::default();
     let words: Vec<String> =

@@ -198,7 +198,7 @@ fn ask_helper(name: &str, server: &str) -> Result<Option<Helped>, Error> {
         .spawn()
         .map_err(failed)?;
     if let Some(mut stdin) = helper.stdin.take() {
-        // One that does not listen may answer all the same.
+        // A helper that does not read its input may still print a login.
         let _ = stdin.write_all(server.as_bytes());
     }
     let answer = helper.wait_with_output().map_err(failed)?;
@@ -345,7 +345,7 @@ mod tests {
             let login = find(&config, "r.example", ask).unwrap().unwrap();
             assert_eq!(login.is_fleeting, is_fleeting, "{helper}, {username}");
         }
-        // `az acr login` leaves an identity token, whoever keeps it.
+        // `az acr login` leaves an identity token, in whichever store is used.
         let config = config(r#"{"credsStore": "desktop"}"#);
         let ask = |_: &str, _: &str| {
             Ok(Some(Helped { username: TOKEN_USER.to_owned(), secret: "x".to_owned() }))

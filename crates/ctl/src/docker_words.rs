@@ -1,8 +1,8 @@
-//! Docker's word, ours: lines that Docker understands and clap refuses here.
+//! Docker's words: command lines that Docker understands and clap refuses here.
 //!
-//! *Flow.* Only refused lines come here, so no word of Docker's can hide a command of ours. [`ours`]
-//! says the same in our words where there are any, and the line is parsed again; else [`advise`] puts
-//! what helps in place of clap's guess, which goes by letters and may mean the opposite.
+//! *Flow.* Only refused lines come here, so no word of Docker's can hide a command of ours. [`ours`] translates the
+//! line if it can, and the line is parsed again. Otherwise [`advise`] replaces clap's suggestion, which goes by
+//! spelling and may mean the opposite.
 
 mod machines;
 mod table;
@@ -14,7 +14,7 @@ use cluster_input::quote::{one_line, shortened};
 
 use self::table::{Flag, Ours};
 
-/// A line says at most so many things in Docker's words; also what ends a circle in the table.
+/// The most translations of one line; this also ends a cycle in the table.
 pub const TRANSLATIONS_MAX: usize = 16;
 
 /// The words that name a command, and their places in the line.
@@ -68,7 +68,7 @@ pub fn advise(root: &Command, line: &[String], error: &mut clap::Error) {
             let typed = text(error, ContextKind::InvalidArg);
             let advice = typed.and_then(|typed| advice_on_flag(path, command, typed));
             if dropped || advice.is_some() {
-                // Clap's shows the guess.
+                // Clap's usage line would show its guess.
                 let usage = ContextValue::StyledStr(command.render_usage());
                 error.insert(ContextKind::Usage, usage);
             }
@@ -215,7 +215,7 @@ fn advice_on_flag(path: &[&str], command: &Command, typed: &str) -> Option<Strin
         typed => typed.strip_prefix("--").unwrap_or_default(),
     };
     let has = |long: &str| command.get_arguments().any(|arg| arg.get_long() == Some(long));
-    // Where no word has a place, the first one is mostly a name.
+    // In a command without positional arguments, a bare word is mostly meant as a name.
     let takes_words = command.get_positionals().next().is_some();
     if !typed.starts_with('-') && !takes_words && has("name") {
         return Some(format!("a name is written `--name {}`", shortened(&one_line(typed), 60)));
@@ -225,7 +225,7 @@ fn advice_on_flag(path: &[&str], command: &Command, typed: &str) -> Option<Strin
         .then(|| format!("`--{add}` adds or changes one, `--{rm}` takes one away"))
 }
 
-/// Drops guesses that could undo what was meant; whether there were any.
+/// Drops guesses that could undo what was meant, and returns whether there were any.
 fn drop_guess(error: &mut clap::Error, guess: ContextKind, typed: ContextKind) -> bool {
     let mut guessed = match error.get(guess) {
         Some(ContextValue::String(guessed)) => vec![guessed.clone()],

@@ -65,7 +65,7 @@ pub const PARSERS: &[(&str, Parser)] = parsers![
     words::words,
 ];
 
-/// Gives `text` to every parser. What is wrong is told on one line of bounded length.
+/// Gives `text` to every parser. Each error must be one line of bounded length.
 pub fn values(text: &str) {
     for (name, parser) in PARSERS {
         if let Err(complaint) = parser(text) {

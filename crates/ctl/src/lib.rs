@@ -40,7 +40,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = hidden_lab_command() {
         return code_of(code);
     }
-    completion::answer();
+    completion::complete_if_asked();
     let args: Vec<OsString> = std::env::args_os().collect();
     let cli = match Cli::parse_words(args) {
         Ok(cli) => cli,

@@ -1,5 +1,5 @@
-//! Being asked to end: Ctrl-C, `kill`, and a terminal that closes. Whoever is in the middle of a change listens here, ends
-//! it first, and then looks.
+//! Requests to stop: Ctrl-C, `kill`, and a terminal that closes. A command that is in the middle of a change catches
+//! them here, completes the change, and then checks for them.
 
 use std::fs;
 use std::task::{Context, Poll};
@@ -18,9 +18,9 @@ impl Signals {
     pub fn listen() -> Result<Self, Error> {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = ignored(&status);
-        // Whoever started us with `nohup` wants us to outlive the terminal.
-        let heard = POLITE.into_iter().filter(|kind| ignored & bit(*kind) == 0);
-        let listened = heard.map(|kind| Ok((kind, signal(kind)?)));
+        // A user who started us with `nohup` wants us to outlive the terminal.
+        let caught = POLITE.into_iter().filter(|kind| ignored & bit(*kind) == 0);
+        let listened = caught.map(|kind| Ok((kind, signal(kind)?)));
         listened.collect::<std::io::Result<_>>().map(Self).map_err(|error| {
             Error::refused("listening for Ctrl-C and other signals").cause(error.to_string())
         })
@@ -61,8 +61,8 @@ mod tests {
     fn who_is_started_with_nohup_ignores_hang_ups() {
         let mask =
             ignored("Name:\tclusterctl\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\n");
-        let heard = POLITE.map(|kind| mask & bit(kind) == 0);
-        assert_eq!(heard, [true, true, false]);
+        let caught = POLITE.map(|kind| mask & bit(kind) == 0);
+        assert_eq!(caught, [true, true, false]);
         assert_eq!(ignored("Name:\tclusterctl\n"), 0);
     }
 }

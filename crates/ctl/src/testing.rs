@@ -62,7 +62,7 @@ pub fn clusterctl(context: &Context, words: &[&str]) -> Ran {
     Ran { code, out: out.text(), err: err.text() }
 }
 
-/// The same against a manager that says what it is told to.
+/// The same against a scripted manager.
 pub fn run(script: Script, words: &[&str]) -> (Ran, FakeManager) {
     let ca = ca("c1");
     let manager = FakeManager::start(&ca, script);
@@ -77,7 +77,7 @@ pub fn runs_alone_instead(test: &str) -> bool {
         return false;
     }
     let program = std::env::current_exe().unwrap();
-    // What a shell or `nohup` let this run ignore is heard there.
+    // Signals that a shell or `nohup` made this run ignore are delivered there.
     let mut alone = Command::new("env");
     alone.arg("--default-signal").arg(program).args(["--exact", test]).env(ALONE, "1");
     let ran = alone.output().unwrap();

@@ -20,7 +20,7 @@ pub fn replace(
     if owners.is_empty() {
         return;
     }
-    let mut tell = |key: &str, address: &str, owner: &str, instead: &str| {
+    let mut report = |key: &str, address: &str, owner: &str, instead: &str| {
         let at = service.get(key).unwrap_or_else(|| service.clone());
         notices.push(at.notice(format!(
             "the file gives {address} to {owner}, and the cluster gives other addresses; {instead}"
@@ -30,7 +30,7 @@ pub fn replace(
     let mut is_right = |key: &str, address: &str, instead: &str| {
         let owner = owners.iter().find(|(known, _)| *known == address);
         owner.is_none_or(|(_, owner)| {
-            tell(key, address, owner, instead);
+            report(key, address, owner, instead);
             false
         })
     };
@@ -43,7 +43,7 @@ pub fn replace(
             for (address, owner) in &owners {
                 if let Some(other) = with_name(text, address, owner) {
                     *text = other;
-                    tell(key, address, owner, &format!("`{owner}` is written instead"));
+                    report(key, address, owner, &format!("`{owner}` is written instead"));
                 }
             }
         }

@@ -151,7 +151,7 @@ fn written_here(to: &str, found: Kind) -> Result<String, Error> {
     end.into_os_string().into_string().map_err(no_text)
 }
 
-/// `..` has its folder's own name, which only the whole path tells.
+/// `..` stands for a folder whose name only the absolute path shows.
 fn with_a_name(from: &str) -> String {
     let whole = Path::new(from).ends_with("..").then(|| std::path::absolute(from).ok());
     let whole = whole.flatten().and_then(|path| path.into_os_string().into_string().ok());

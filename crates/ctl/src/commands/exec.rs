@@ -68,11 +68,11 @@ pub struct Args {
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error> {
     let mut doubts = Vec::new();
     let start = start(args, &mut doubts)?;
-    doubts::tell(invocation, &doubts);
+    doubts::warn(invocation, &doubts);
     join(start, invocation).await
 }
 
-/// Runs a program with the streams and signals of this process; answers its exit code.
+/// Runs a program with the streams and signals of this process, and returns its exit code.
 pub async fn join(start: ExecStart, invocation: &mut Invocation) -> Result<i32, Error> {
     let streams = Streams::of_process(start.input, start.terminal.is_some());
     let mut client = invocation.client()?;

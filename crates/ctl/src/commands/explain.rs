@@ -127,9 +127,10 @@ fn page(view: &ExplainView, now: u64) -> Vec<String> {
     }
     if !view.events.is_empty() {
         lines.extend([String::new(), "events, the newest first:".to_owned()]);
-        let told = view.events.iter().rev();
+        let events = view.events.iter().rev();
         lines.extend(
-            told.map(|event| format!("  {:<15} {}", ago(event.at_ms, now), one_line(&event.text))),
+            events
+                .map(|event| format!("  {:<15} {}", ago(event.at_ms, now), one_line(&event.text))),
         );
     }
     lines

@@ -23,7 +23,7 @@ use cluster_lab::Lab;
 use self::which::Which;
 use crate::invocation::Invocation;
 
-/// What a lab is called unless told otherwise.
+/// The default name of a lab.
 const DEFAULT_NAME: &str = "lab";
 
 #[derive(Debug, Subcommand)]

@@ -28,7 +28,7 @@ use crate::output::Printer;
 /// So often in a row a manager may break a watch off.
 const BREAKS_MAX: u32 = 60;
 const RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(500);
-/// How a shell tells of Ctrl-C.
+/// The exit code that shells use for Ctrl-C.
 const INTERRUPTED: i32 = 130;
 /// When the service goes if we cannot remove it ourselves.
 const TTL_MS: u64 = 3_600_000;
@@ -109,7 +109,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error>
     };
     let mut doubts = Vec::new();
     let spec = build(args, like, &mut doubts)?;
-    doubts::tell(invocation, &doubts);
+    doubts::warn(invocation, &doubts);
     args.registry.hand_over(&mut client, &spec, invocation).await?;
     let name = spec.name.clone();
     let keep_tag = args.registry.no_resolve_image;
@@ -277,14 +277,14 @@ fn is_over(task: &pb::Task) -> bool {
 /// How far a pull is, on a terminal, until it is done.
 fn show_preparing(printer: &mut Printer, tasks: &[pb::Task]) {
     let prepares = |task: &&pb::Task| task.observed_state == "preparing";
-    let told = tasks.iter().filter(prepares).map(|task| task.message.clone());
-    let told: Vec<String> = told.filter(|message| !message.is_empty()).collect();
-    if printer.is_live() && (printer.has_drawn() || !told.is_empty()) {
-        printer.draw(&told);
+    let messages = tasks.iter().filter(prepares).map(|task| task.message.clone());
+    let messages: Vec<String> = messages.filter(|message| !message.is_empty()).collect();
+    if printer.is_live() && (printer.has_drawn() || !messages.is_empty()) {
+        printer.draw(&messages);
     }
 }
 
-/// Waits for a task of the service, through whichever manager answers.
+/// Waits for a task of the service, through any manager that responds.
 async fn task(
     invocation: &mut Invocation,
     client: &mut Client,
@@ -304,7 +304,7 @@ async fn task(
                             return Ok(task);
                         }
                     }
-                    // Removed, or the manager stops: asking again tells which.
+                    // The service was removed, or the manager is stopping: the next request shows which.
                     Ok(None) => break Error::unreachable("the manager ended the watch"),
                     Err(status) => break Error::from_status(&status),
                 }

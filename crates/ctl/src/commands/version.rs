@@ -17,7 +17,7 @@ pub struct Args {
     focus: Focus,
 }
 
-/// Says its own version also when no manager answers.
+/// Prints its own version even when no manager responds.
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let own = env!("CARGO_PKG_VERSION");
     let request = GetClusterRequest { stale: true, ..Default::default() };

@@ -111,7 +111,7 @@ async fn update(args: &UpdateArgs, invocation: &mut Invocation) -> Result<(), Er
     invocation.client()?.update_volume(request).await?;
     invocation.printer.data(&args.name)?;
     if args.size.is_some() {
-        growing::tell(&args.name, invocation).await?;
+        growing::report(&args.name, invocation).await?;
     }
     Ok(())
 }

@@ -9,8 +9,8 @@ use cluster_compose::values::environment::{check_key, file, put};
 use cluster_input::quote::shown;
 use cluster_model::validate::ENVIRONMENT_BYTES_MAX;
 
-/// A whole environment as `KEY=VALUE`, files first; a key that comes again replaces the earlier.
-/// What may not be what was meant goes into `doubts`.
+/// Returns a whole environment as `KEY=VALUE`, files first; a repeated key replaces the earlier. Warnings go into
+/// `doubts`.
 pub fn environment(
     files: &[impl AsRef<Path>],
     pairs: &[String],
@@ -54,7 +54,7 @@ fn resolve(text: &str, flag: &str, own: &impl Fn(&str) -> Option<String>) -> Res
 }
 
 fn text(path: &Path, flag: &str) -> Result<String, Error> {
-    // Comments do not count into what a service may carry.
+    // A file may be larger than the environment, since comments do not count.
     let most = u64::try_from(ENVIRONMENT_BYTES_MAX).unwrap_or(u64::MAX) * 4;
     let read = File::open(path).and_then(|file| cluster_input::text::read(file, most));
     read.map_err(|error| match error.kind() {

@@ -1,7 +1,7 @@
-//! A manager that says what it is told to, over real mutual TLS on a loopback port.
+//! A scripted manager, over real mutual TLS on a loopback port.
 //!
-//! It keeps every request: `manager.sent::<RemoveNodeRequest>()`. A [`Script`] has the answers; what a test alone wants is
-//! said with [`Script::answer`].
+//! It keeps every request: `manager.sent::<RemoveNodeRequest>()`. A [`Script`] has the responses; [`Script::answer`]
+//! adds one that only a single test needs.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use cluster_identity::{Ca, Protocol, Role, TlsIdentity, TlsServer, serve_tls};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_server::{Control, ControlServer};
-use cluster_pb::control::v1::exec_request::Item as Say;
-use cluster_pb::control::v1::exec_response::Item as Hear;
+use cluster_pb::control::v1::exec_request::Item as ToTask;
+use cluster_pb::control::v1::exec_response::Item as FromTask;
 use cluster_pb::types::v1 as types;
 use cluster_wire::{Code, Failure, releases, time};
 use futures::{Stream, StreamExt, stream};
@@ -24,17 +24,17 @@ use tonic::{Request, Response, Status, Streaming};
 use super::member;
 
 type Kept = Box<dyn Any + Send>;
-/// The answer to a request, if it is one of its kind.
+/// Returns the response to a request, if that is of its type.
 type Own = Box<dyn FnMut(&dyn Any) -> Option<Kept> + Send>;
 
-/// What the fake answers, and what it was asked.
+/// What the fake returns, and what it received.
 #[derive(Default)]
 pub struct Script {
-    /// Answer to everything, when set.
+    /// The error for every request, when set.
     pub fail: Option<Failure>,
     /// So many questions are put off first.
     pub busy: usize,
-    /// Never answer.
+    /// Never respond.
     pub silent: bool,
     /// Do not say how much is understood.
     pub is_of_first_release: bool,
@@ -44,9 +44,9 @@ pub struct Script {
     pub tasks: pb::ListTasksResponse,
     pub nodes: Vec<types::Node>,
     pub watch: Vec<pb::WatchServiceResponse>,
-    /// Ends watches after the last answer, instead of keeping them open.
+    /// Ends watches after the last response, instead of keeping them open.
     pub watch_ends: bool,
-    /// So many watches end before they tell anything, as when a manager stops.
+    /// So many watches end before they send anything, as when a manager stops.
     pub watches_cut: usize,
     pub logs: Vec<pb::LogsResponse>,
     /// Those that were taken are listed from then on.
@@ -74,7 +74,7 @@ pub struct Script {
 }
 
 impl Script {
-    /// Answers these requests so, and not as usual. The last that was given for a request counts.
+    /// Overrides the response to requests of this type. The last override counts.
     #[must_use]
     pub fn answer<Q: 'static, A: Send + 'static>(
         mut self,
@@ -151,7 +151,7 @@ fn streamed<T: Send + 'static>(items: Vec<T>) -> Streamed<T> {
 }
 
 impl Fake {
-    /// Keeps the question; the usual answer unless the script says otherwise.
+    /// Keeps the request, and returns the usual response unless the script overrides it.
     async fn answer<Q: Send + 'static, A: 'static>(
         &self,
         request: Q,
@@ -187,7 +187,7 @@ impl Fake {
     }
 }
 
-/// One line for each call whose question and answer are one message.
+/// One line for each call whose request and response are single messages.
 macro_rules! usual {
     ($($call:ident($request:ident) -> $response:ident: $answer:expr;)*) => {
         #[tonic::async_trait]
@@ -255,7 +255,7 @@ macro_rules! usual {
             ) -> Result<Response<Self::ExecStream>, Status> {
                 let mut said = request.into_inner();
                 let first = said.message().await?.and_then(|request| request.item);
-                let Some(Say::Start(start)) = first else { return Err(Status::internal("no start")) };
+                let Some(ToTask::Start(start)) = first else { return Err(Status::internal("no start")) };
                 let reads = start.input;
                 let program = self.answer(start, |script, _| script.program.clone()).await?;
                 Ok(program.map(|program| run(program, reads.then_some(said))))
@@ -287,14 +287,14 @@ fn run(
     let hear = |item| Ok(pb::ExecResponse { item: Some(item) });
     let echo = stream::unfold(said, move |mut said| async move {
         let bytes = match said.message().await.ok()??.item? {
-            Say::Input(bytes) => bytes,
+            ToTask::Input(bytes) => bytes,
             _ => return None,
         };
         let length = bytes.len() as u64;
-        let heard = [hear(Hear::Credit(length)), hear(Hear::Stdout(bytes))];
+        let heard = [hear(FromTask::Credit(length)), hear(FromTask::Stdout(bytes))];
         Some((stream::iter(heard), said))
     });
-    let credit = stream::iter([hear(Hear::Credit(1000))]);
+    let credit = stream::iter([hear(FromTask::Credit(1000))]);
     Box::pin(credit.chain(echo.flatten()).chain(program))
 }
 

@@ -77,7 +77,7 @@ pub fn doubts(lines: &[Line]) -> Vec<String> {
     let mut kinds: Vec<Doubt> = lines.iter().filter_map(|line| line.doubt).collect();
     kinds.sort_unstable();
     kinds.dedup();
-    let told = kinds.into_iter().map(|kind| {
+    let warnings = kinds.into_iter().map(|kind| {
         let mut of = lines.iter().filter(|line| line.doubt == Some(kind));
         let first =
             of.next().map(|line| format!("line {} ({})", line.number, shown(key_of(&line.pair))));
@@ -88,7 +88,7 @@ pub fn doubts(lines: &[Line]) -> Vec<String> {
         };
         format!("{}{more}: {kind}", first.unwrap_or_default())
     });
-    told.collect()
+    warnings.collect()
 }
 
 #[cfg(test)]
@@ -136,9 +136,9 @@ mod tests {
 
     #[test]
     fn doubts_of_a_kind_are_told_once() {
-        let told = doubts(&lines("A=\"1\"\nB=1\nC='2'\nD='3'\nE=1 # x\n").unwrap());
-        assert_eq!(told.len(), 2, "{told:?}");
-        assert!(told[0].starts_with("line 1 (A) and 2 others: the quotes"), "{told:?}");
-        assert!(told[1].starts_with("line 5 (E): what begins with #"), "{told:?}");
+        let warnings = doubts(&lines("A=\"1\"\nB=1\nC='2'\nD='3'\nE=1 # x\n").unwrap());
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].starts_with("line 1 (A) and 2 others: the quotes"), "{warnings:?}");
+        assert!(warnings[1].starts_with("line 5 (E): what begins with #"), "{warnings:?}");
     }
 }

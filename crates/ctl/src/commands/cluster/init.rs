@@ -231,7 +231,7 @@ async fn ssh(
         .spawn()
         .map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that ended before it read tells why itself.
+        // If it exits before reading its input, its own output explains why.
         let _ = stdin.write_all(input.unwrap_or_default().as_bytes()).await;
     }
     let output = child.wait_with_output().await.map_err(failed)?;

@@ -91,11 +91,11 @@ impl Remote {
             (Ok(_), "nothing") => Kind::Nothing,
             _ => return Err(Error::refused(format!("looking for {path} in the container"))),
         };
-        // Workers of older releases do not tell where links lead.
+        // Workers of older releases do not return the targets of links.
         Ok(PathTarget { kind, path: if end.is_empty() { path.to_owned() } else { end } })
     }
 
-    /// Answers what was said beside the files although all went well.
+    /// Returns the warnings of a copy that succeeded.
     pub async fn copy(&mut self, action: Action, ends: Ends) -> Result<String, Error> {
         let Ends { input, output, work } = ends;
         let replaces = work.is_some();
@@ -135,7 +135,7 @@ impl Remote {
         };
         let ended = match self.client.or_refusal(ended).await {
             Ok(ended) => ended,
-            // Whoever unpacks here has left, and knows why.
+            // The local unpacker has stopped, and reports its own error.
             Err(error) if error.exit == Exit::ReaderLeft => {
                 return Err(here.err().unwrap_or(error));
             }

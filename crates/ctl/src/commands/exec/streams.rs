@@ -1,14 +1,14 @@
 //! Joins this process's streams and signals with those of a program in a task.
 //!
-//! Nothing here waits for a reader or a terminal on the thread that answers the manager: one that does
-//! not read for minutes, such as a pager, costs neither the connection nor the program.
+//! Nothing here waits for a reader or a terminal on the thread that serves the connection. A reader that pauses for
+//! minutes, such as a pager, ends neither the connection nor the program.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cluster_client::Error;
-use cluster_pb::control::v1::exec_request::Item as Say;
-use cluster_pb::control::v1::exec_response::Item as Heard;
+use cluster_pb::control::v1::exec_request::Item as ToTask;
+use cluster_pb::control::v1::exec_response::Item as FromTask;
 use cluster_pb::control::v1::{EndOfInput, ExecEnded, ExecRequest, ExecResponse};
 use cluster_wire::error::code_of;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -62,18 +62,18 @@ impl Streams {
         }
     }
 
-    /// Until the program has ended, or whoever reads the output has left.
+    /// Runs until the program has ended, or the reader of the output has closed it.
     pub async fn join(
         self,
-        say: mpsc::Sender<ExecRequest>,
-        heard: Streaming<ExecResponse>,
+        requests: mpsc::Sender<ExecRequest>,
+        responses: Streaming<ExecResponse>,
     ) -> Result<ExecEnded, Error> {
         let credit = Arc::new(Semaphore::new(0));
         let Self { input, output, errors, terminal, keys, own_signals, passed } = self;
-        let signals = pass_signals(&say, own_signals)?;
-        let resizes = pass_sizes(terminal, &say)?;
+        let signals = pass_signals(&requests, own_signals)?;
+        let resizes = pass_sizes(terminal, &requests)?;
         tokio::select! {
-            ended = hear(heard, &credit, output, errors, keys, &passed) => ended,
+            ended = receive(responses, &credit, output, errors, keys, &passed) => ended,
             signal = signals => Err(if own_signals {
                 Error::interrupted(signal)
             } else {
@@ -81,14 +81,14 @@ impl Streams {
                     "the program did not stop after {INSISTING} signals (last: {signal}); it is killed"
                 ))
             }),
-            never = send(input, &credit, &say, &passed) => match never {},
+            never = send(input, &credit, &requests, &passed) => match never {},
             never = resizes => match never {},
         }
     }
 }
 
-async fn hear(
-    mut heard: Streaming<ExecResponse>,
+async fn receive(
+    mut responses: Streaming<ExecResponse>,
     credit: &Semaphore,
     mut output: Writer,
     mut errors: Writer,
@@ -97,24 +97,24 @@ async fn hear(
 ) -> Result<ExecEnded, Error> {
     let mut _raw = None;
     loop {
-        let message = heard.message().await.map_err(|status| broken(Some(&status)))?;
+        let message = responses.message().await.map_err(|status| broken(Some(&status)))?;
         let message = message.ok_or_else(|| broken(None))?;
         match message.item {
-            Some(Heard::Stdout(bytes)) => {
+            Some(FromTask::Stdout(bytes)) => {
                 passed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 if write(&mut output, &bytes).await.is_err() {
                     return Err(Error::reader_left());
                 }
             }
-            // Who does not want to see errors may still want the output.
-            Some(Heard::Stderr(bytes)) => drop(write(&mut errors, &bytes).await),
-            Some(Heard::Credit(bytes)) => {
+            // A user who closed stderr may still want stdout.
+            Some(FromTask::Stderr(bytes)) => drop(write(&mut errors, &bytes).await),
+            Some(FromTask::Credit(bytes)) => {
                 let bytes = usize::try_from(bytes).unwrap_or(CHUNK);
                 credit.add_permits(bytes.min(Semaphore::MAX_PERMITS - credit.available_permits()));
             }
-            Some(Heard::Ended(ended)) => return Ok(ended),
-            Some(Heard::Started(_)) if keys => _raw = Raw::begin()?,
-            Some(Heard::Started(_) | Heard::NameTried(_)) | None => {}
+            Some(FromTask::Ended(ended)) => return Ok(ended),
+            Some(FromTask::Started(_)) if keys => _raw = Raw::begin()?,
+            Some(FromTask::Started(_) | FromTask::NameTried(_)) | None => {}
         }
     }
 }
@@ -139,7 +139,7 @@ async fn write(to: &mut Writer, bytes: &[u8]) -> std::io::Result<()> {
 async fn send(
     input: Option<Reader>,
     credit: &Semaphore,
-    say: &mpsc::Sender<ExecRequest>,
+    requests: &mpsc::Sender<ExecRequest>,
     passed: &AtomicU64,
 ) -> std::convert::Infallible {
     let mut chunk = vec![0; CHUNK];
@@ -155,28 +155,28 @@ async fn send(
             }
             credit.forget_permits(read - 1);
             passed.fetch_add(read as u64, Ordering::Relaxed);
-            let item = Some(Say::Input(chunk[..read].to_vec()));
-            if say.send(ExecRequest { item }).await.is_err() {
+            let item = Some(ToTask::Input(chunk[..read].to_vec()));
+            if requests.send(ExecRequest { item }).await.is_err() {
                 break;
             }
         }
-        // Who does not hear it any more needs no end.
-        let _ = say.send(ExecRequest { item: Some(Say::EndOfInput(EndOfInput {})) }).await;
+        // If the stream is closed, the program has ended anyway.
+        let _ = requests.send(ExecRequest { item: Some(ToTask::EndOfInput(EndOfInput {})) }).await;
     }
     std::future::pending().await
 }
 
-/// Tells the size of our terminal whenever it changes.
+/// Sends the size of our terminal whenever it changes.
 fn pass_sizes(
     terminal: bool,
-    say: &mpsc::Sender<ExecRequest>,
+    requests: &mpsc::Sender<ExecRequest>,
 ) -> Result<impl Future<Output = std::convert::Infallible> + use<>, Error> {
     let mut changed = signal(SignalKind::window_change()).map_err(unwatched)?;
-    let say = say.clone();
+    let requests = requests.clone();
     Ok(async move {
         while terminal && changed.recv().await.is_some() {
-            // Who does not hear it any more has no terminal.
-            let _ = say.send(ExecRequest { item: Some(Say::Resize(size())) }).await;
+            // If the stream is closed, there is no terminal to resize.
+            let _ = requests.send(ExecRequest { item: Some(ToTask::Resize(size())) }).await;
         }
         std::future::pending().await
     })
@@ -188,15 +188,15 @@ fn unwatched(error: std::io::Error) -> Error {
 
 /// Passes signals on, unless they are `own`; resolves with one that ends us.
 fn pass_signals(
-    say: &mpsc::Sender<ExecRequest>,
+    requests: &mpsc::Sender<ExecRequest>,
     own: bool,
 ) -> Result<impl Future<Output = i32> + use<>, Error> {
     let watched = PASSED.iter().map(|kind| Ok((kind.as_raw_value(), signal(*kind)?)));
     let watched: std::io::Result<Vec<(i32, Signal)>> = watched.collect();
     let mut watched = watched.map_err(unwatched)?;
-    let say = say.clone();
+    let requests = requests.clone();
     Ok(async move {
-        let mut requests = 0;
+        let mut stops = 0;
         loop {
             let any = watched.iter_mut().map(|(number, signal)| {
                 Box::pin(async move {
@@ -206,13 +206,13 @@ fn pass_signals(
             });
             let (number, ..) = futures::future::select_all(any).await;
             let ends = [SignalKind::interrupt(), SignalKind::terminate()];
-            requests += u32::from(ends.iter().any(|kind| kind.as_raw_value() == number));
-            if own || requests >= INSISTING {
+            stops += u32::from(ends.iter().any(|kind| kind.as_raw_value() == number));
+            if own || stops >= INSISTING {
                 return number;
             }
-            let item = Some(Say::Signal(number.unsigned_abs()));
-            // Who does not hear it any more has ended.
-            let _ = say.send(ExecRequest { item }).await;
+            let item = Some(ToTask::Signal(number.unsigned_abs()));
+            // If the stream is closed, the program has ended.
+            let _ = requests.send(ExecRequest { item }).await;
         }
     })
 }

@@ -6,7 +6,7 @@ use cluster_client::Error;
 use cluster_pb::control::v1::TerminalSize;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// For whoever has no terminal, or one that does not know.
+/// The size to use without a terminal, or with one that reports none.
 const USUAL: TerminalSize = TerminalSize { rows: 24, columns: 80 };
 
 /// Size of the terminal we are in.

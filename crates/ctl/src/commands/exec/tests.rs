@@ -3,7 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_client::Client;
-use cluster_pb::control::v1::exec_response::Item as Heard;
+use cluster_pb::control::v1::exec_response::Item as FromTask;
 use cluster_pb::control::v1::{
     ExecEnded, ExecResponse, ExecStart, GetClusterRequest, GetClusterResponse,
 };
@@ -21,7 +21,7 @@ fn run(script: Script, words: &[&str]) -> (Ran, Vec<ExecStart>) {
 
 fn ends(exit_code: Option<u32>, reason: &str) -> Vec<ExecResponse> {
     let ended = ExecEnded { exit_code, reason: reason.into() };
-    vec![ExecResponse { item: Some(Heard::Ended(ended)) }]
+    vec![ExecResponse { item: Some(FromTask::Ended(ended)) }]
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn what_does_not_run_says_why_and_has_the_code_of_a_shell() {
 fn a_program_that_a_revoked_user_loses_ends_with_the_reason() {
     let revoked = || Failure::new(Code::Revoked, "user `anna` was revoked");
     // It says no more, and does not end.
-    let started = vec![ExecResponse { item: Some(Heard::Stdout(b"one\n".to_vec())) }];
+    let started = vec![ExecResponse { item: Some(FromTask::Stdout(b"one\n".to_vec())) }];
     let cut = || Script { program: started.clone(), ..Default::default() };
     let script = cut().refuse::<GetClusterRequest, GetClusterResponse>(revoked());
     let (ran, _) = run(script, &["exec", "web", "ls"]);

@@ -48,8 +48,8 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     refuse_failures("load the archive", &nodes)
 }
 
-/// Sends an archive to the managers, which hand it to one worker or to all that are ready; `done` hears
-/// the name of each that has it.
+/// Sends an archive to the managers, which pass it to one worker or to all that are ready. `done` is called with the
+/// name of each worker that has loaded it.
 pub async fn put_on_workers(
     mut client: Client,
     archive: Archive,
@@ -58,7 +58,7 @@ pub async fn put_on_workers(
 ) -> Result<Vec<NodeImages>, Error> {
     let (parts, stream) = mpsc::channel(QUEUE);
     let node = node.unwrap_or_default().to_owned();
-    // A thread of its own: reading may wait for whoever writes the pipe.
+    // A thread of its own, since reading from a pipe may block.
     let reader = std::thread::spawn(move || send(archive, node, &parts));
     let answers = client.load_images(stream).await;
     let mut answers = match (answers, reader.is_finished()) {
@@ -102,7 +102,7 @@ fn send(
         let read = archive.by_ref().take(CHUNK as u64).read_to_end(&mut chunk);
         read.map_err(|error| Error::refused("reading the archive").cause(error.to_string()))?;
         let part = LoadImagesRequest { node: node.take().unwrap_or_default(), chunk };
-        // Whoever stops listening says why.
+        // If the receiver is gone, it reports the reason.
         if part.chunk.is_empty() || parts.blocking_send(part).is_err() {
             return Ok(());
         }

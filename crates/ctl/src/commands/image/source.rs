@@ -121,7 +121,7 @@ impl Builder {
         command.args(&line).stdin(Stdio::piped()).stdout(io::stderr());
         let ran = command.spawn().and_then(|mut child| {
             if let Some(mut input) = child.stdin.take() {
-                // Who ends early says why by itself.
+                // If the builder exits early, it reports the reason itself.
                 let _ = input.write_all(build.inline.as_deref().unwrap_or_default().as_bytes());
             }
             child.wait()
@@ -150,7 +150,7 @@ impl Builder {
     }
 }
 
-/// The last line is the one that tells; the ones before may be an empty result.
+/// The last line has the error; the ones before may be an empty result.
 fn said(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     text.trim().lines().next_back().unwrap_or("it failed without a message").to_owned()
@@ -193,7 +193,7 @@ impl Read for Saving {
 }
 
 impl Drop for Saving {
-    /// Whoever stops reading early leaves no process behind; one that has ended is fine.
+    /// A caller that stops reading early leaves no process behind. One that has already exited is no error.
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

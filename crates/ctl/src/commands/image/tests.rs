@@ -1,4 +1,4 @@
-//! Whole command lines against a manager that says what it is told to.
+//! Whole command lines against a scripted manager.
 
 use std::io::Write as _;
 
@@ -115,7 +115,7 @@ fn an_image_that_stays_on_a_node_is_an_error_with_the_reason() {
     assert_eq!((ran.code, ran.out.as_str()), (1, ""), "{}", ran.err);
     assert!(ran.err.contains("w2 did not remove web:1"), "{}", ran.err);
     assert!(ran.err.contains(&format!("w2: {used}")) && !ran.err.contains("w3"), "{}", ran.err);
-    // Each image is tried, and each failure told.
+    // Each image is tried, and each failure is reported.
     let ran = rm(&[("w1", used), ("w2", used)], &["web:1", "web:2"]);
     assert_eq!((ran.code, ran.err.matches("2 nodes did not remove web:").count()), (1, 2));
 

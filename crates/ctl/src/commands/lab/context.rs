@@ -15,16 +15,16 @@ pub fn adopt(lab: &Lab) -> Result<(), Error> {
     store.set_current(&context.name)
 }
 
-/// Where the managers of a lab of this machine are, if the cluster is one. Their own files name addresses that only the
-/// lab has: elsewhere others may answer there.
+/// The addresses of a cluster's managers as this machine reaches them, if the cluster is a local lab. The managers' own
+/// files name addresses inside the lab, which may belong to other machines outside it.
 pub fn managers_from_here(cluster_id: &str) -> Option<Vec<String>> {
     let labs = Lab::all_in(&default_base()).unwrap_or_default();
     let known = labs.iter().filter_map(|lab| contexts::load(&lab.context_file()).ok());
     known.into_iter().find(|own| own.cluster_id == cluster_id).map(|own| own.managers)
 }
 
-/// Brings contexts back that are copies of an `admin.json` from before: it was revoked since, or the CA replaced, and
-/// managers keep a good one in their folders. What cannot be written stays as it is; whoever needs it says why.
+/// Renews contexts that are copies of an old `admin.json`: it was revoked, or the CA was replaced, and managers keep a
+/// valid one in their folders. A context that cannot be written stays as it is; its next use reports the error.
 pub fn renew(lab: &Lab) {
     let nodes = lab.status().unwrap_or_default();
     let kept = nodes.iter().map(|node| lab.data_path(&node.name).join(ADMIN_FILE));
@@ -60,7 +60,7 @@ fn begin(context: &Context) -> Option<u64> {
     leaf.user.is_none().then_some(leaf.not_before)
 }
 
-/// Tells contexts where the lab's managers are now: a port may have been taken while the lab was off.
+/// Writes the current addresses of the lab's managers into contexts: a port may have been taken while the lab was off.
 pub fn refresh(lab: &Lab) -> Result<(), Error> {
     renew(lab);
     let own = contexts::load(&lab.context_file())?;

@@ -51,13 +51,13 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     match ended.as_slice() {
         [] => args.nodes.iter().try_for_each(|node| invocation.printer.data(node)),
         [first, others @ ..] => {
-            others.iter().for_each(|error| invocation.printer.error(&told(&lab, error)));
-            Err(told(&lab, first))
+            others.iter().for_each(|error| invocation.printer.error(&explained(&lab, error)));
+            Err(explained(&lab, first))
         }
     }
 }
 
-fn told(lab: &Lab, ended: &cluster_lab::Error) -> Error {
+fn explained(lab: &Lab, ended: &cluster_lab::Error) -> Error {
     let error = explain(ended);
     match ended {
         cluster_lab::Error::Ended { node, why, .. } if why.contains("removed from the cluster") => {
@@ -76,7 +76,7 @@ pub fn all(lab: &Lab, invocation: &mut Invocation) -> Result<Vec<String>, Error>
     context::refresh(lab)?;
     let settled = lab.settle(&started, ALL_WITHIN).map_err(|error| explain(&error))?;
     let printer = &mut invocation.printer;
-    settled.ended.iter().for_each(|error| printer.error(&told(lab, error)));
+    settled.ended.iter().for_each(|error| printer.error(&explained(lab, error)));
     if !settled.silent.is_empty() {
         let silent = settled.silent.join(", ");
         return Err(Error::timed_out(format!("{silent}: started, but not ready yet"))

@@ -11,7 +11,7 @@ use super::{Which, explain};
 use crate::invocation::Invocation;
 use crate::output::{Format, Table};
 
-/// Who leads is worth this much waiting; the rest of the status needs no manager.
+/// How long to wait for the leader's name; the rest of the status needs no manager.
 const LEADER_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]

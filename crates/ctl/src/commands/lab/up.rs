@@ -191,7 +191,7 @@ fn load_demo_images(lab: &Lab, invocation: &mut Invocation) {
 
 /// The lab of this name when none of its nodes is on, as after a reboot of the machine.
 fn switched_off(name: &str) -> Result<Option<Lab>, Error> {
-    // What is wrong with a lab that cannot be opened is told by whoever makes the new one.
+    // If the lab cannot be opened, creating the new one reports why.
     let Ok(lab) = Lab::open(name) else { return Ok(None) };
     if !lab.is_complete().map_err(|error| explain(&error))? {
         return Ok(None);

@@ -24,7 +24,7 @@ impl Which {
             return Ok(name.clone());
         }
         let labs = known()?;
-        of_context(&labs, invocation.global.selection().find())?.told(&labs)
+        of_context(&labs, invocation.global.selection().find())?.name_or_error(&labs)
     }
 
     pub fn open(&self, invocation: &Invocation) -> Result<Lab, Error> {
@@ -58,13 +58,13 @@ fn opened(name: &str) -> Result<Lab, Error> {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Meant {
     pub name: String,
-    /// There is no context to tell.
+    /// No context selected it.
     pub is_the_only_one: bool,
 }
 
 impl Meant {
     /// The name, unless it was a guess.
-    fn told(self, labs: &[Known]) -> Result<String, Error> {
+    fn name_or_error(self, labs: &[Known]) -> Result<String, Error> {
         match self.is_the_only_one {
             false => Ok(self.name),
             true => Err(unclear(labs)),
@@ -149,7 +149,7 @@ mod tests {
         let one = labs(&[("t3", None)]);
         let meant = of_context(&one, Ok(None)).unwrap();
         assert_eq!(meant, Meant { name: "t3".into(), is_the_only_one: true });
-        let error = meant.told(&one).expect_err("nothing is broken by guess");
+        let error = meant.name_or_error(&one).expect_err("nothing is broken by guess");
         assert_eq!(error.hint.as_deref(), Some("there is the lab t3: --name t3"));
         let two = labs(&[("lab", Some("c1")), ("t3", None)]);
         assert!(of_context(&two, Ok(None)).unwrap_err().hint.unwrap().contains("lab, t3"));

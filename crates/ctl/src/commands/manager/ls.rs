@@ -16,8 +16,8 @@ pub struct Args {
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListManagersRequest { stale: args.show.stale };
-    let told = invocation.client()?.list_managers(request).await?;
-    let rows: Vec<ManagerView> = told.managers.into_iter().map(ManagerView::from).collect();
+    let response = invocation.client()?.list_managers(request).await?;
+    let rows: Vec<ManagerView> = response.managers.into_iter().map(ManagerView::from).collect();
     let printer = &mut invocation.printer;
     if args.show.quiet {
         return rows.iter().try_for_each(|row| printer.data(&row.id));
@@ -47,10 +47,10 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         ]);
     }
     printer.table(&table)?;
-    if !told.from_leader {
+    if !response.from_leader {
         printer.say("this was not confirmed by a leader: it is what the contacted manager knows");
     }
-    for warning in &told.warnings {
+    for warning in &response.warnings {
         printer.say(&format!("warning: {warning}"));
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use cluster_client::Error;
 use cluster_client::view::TaskView;
-use cluster_pb::control::v1::exec_response::Item as Heard;
+use cluster_pb::control::v1::exec_response::Item as FromTask;
 use cluster_pb::control::v1::{AddressTried, ExecStart, NameTried, TryName};
 use cluster_pb::types::v1::Task;
 
@@ -82,17 +82,17 @@ fn wanted(text: &str) -> Result<TryName, Error> {
 async fn ask(from: &str, name: TryName, invocation: &Invocation) -> Result<NameTried, Error> {
     let start = ExecStart { target: from.to_owned(), try_name: Some(name), ..ExecStart::default() };
     let mut client = invocation.client()?;
-    let (_say, mut heard) = client.exec(start).await?;
+    let (_requests, mut responses) = client.exec(start).await?;
     let mut tried = None;
     loop {
-        let said = heard.message().await.map_err(|status| Error::from_status(&status));
-        let Some(said) = client.or_refusal(said).await? else { break };
-        match said.item {
-            Some(Heard::NameTried(answer)) => tried = Some(answer),
-            Some(Heard::Ended(ended)) if tried.is_none() => {
+        let received = responses.message().await.map_err(|status| Error::from_status(&status));
+        let Some(received) = client.or_refusal(received).await? else { break };
+        match received.item {
+            Some(FromTask::NameTried(answer)) => tried = Some(answer),
+            Some(FromTask::Ended(ended)) if tried.is_none() => {
                 return Err(Error::refused(format!("`{from}` cannot try it: {}", ended.reason)));
             }
-            Some(Heard::Ended(_)) => break,
+            Some(FromTask::Ended(_)) => break,
             _ => {}
         }
     }

@@ -1,5 +1,5 @@
-//! `node drain NODE`: gives a node's tasks away and says what it waits for until none is left. The
-//! drain belongs to the managers: whoever stops watching does not stop it.
+//! `node drain NODE`: moves a node's tasks away, and shows what it waits for until none is left. Managers run the
+//! drain, so it continues when this command ends.
 
 use std::time::{Duration, Instant};
 
@@ -118,7 +118,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     Ok(())
 }
 
-/// Who cannot plan now may still do the work.
+/// A failed forecast does not prevent the drain.
 async fn forecast(client: &mut Client, request: UpdateNodeRequest) -> ForecastResponse {
     let request = ForecastRequest { change: Some(Change::Node(request)), then: Vec::new() };
     client.forecast(request).await.unwrap_or_default()
@@ -159,7 +159,7 @@ fn stays(volumes: &[Volume], node: &str) -> Vec<(String, String)> {
     parts.collect()
 }
 
-/// Whoever switches the node off has to know of it.
+/// Users need to know of this data before they switch the node off.
 fn unused(volumes: &[Volume], node: &str) -> Vec<String> {
     let unused = volumes.iter().filter(|volume| volume.services.is_empty());
     let parts = unused.flat_map(|volume| {
@@ -187,7 +187,7 @@ async fn empty(
     id: &str,
     name: &str,
 ) -> Result<(), Error> {
-    let mut told: Vec<String> = Vec::new();
+    let mut reported: Vec<String> = Vec::new();
     let mut blind_since: Option<Instant> = None;
     loop {
         match read(client, id).await {
@@ -203,13 +203,13 @@ async fn empty(
                     printer.draw(&now);
                 } else {
                     now.iter()
-                        .filter(|line| !told.contains(&without_seconds(line)))
+                        .filter(|line| !reported.contains(&without_seconds(line)))
                         .for_each(|line| printer.say(line));
                 }
                 if node.tasks == 0 && node.drain_waits.is_empty() {
                     return Ok(());
                 }
-                told = now.iter().map(|line| without_seconds(line)).collect();
+                reported = now.iter().map(|line| without_seconds(line)).collect();
             }
             Err(error) if matches!(error.exit, Exit::Unreachable | Exit::TimedOut) => {
                 let is_first = blind_since.is_none();

@@ -25,7 +25,7 @@ const KEYS: &[Key<NodeView>] = &[
     ("role", |row, role| row.role == role),
     ("label", |row, label| has_label(&row.engine_labels, label) || has_label(&row.labels, label)),
     ("node.label", |row, label| has_label(&row.labels, label)),
-    // Whoever asks to join is a member or is refused.
+    // No join is ever pending: a node is a member, or was refused.
     ("membership", |_, membership| membership == "accepted"),
 ];
 

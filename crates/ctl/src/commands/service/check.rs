@@ -1,5 +1,5 @@
-//! A spec is checked with the managers' own rules before it is sent, so that what is wrong can be
-//! said with the flag's name. The managers check again.
+//! A spec is checked with the managers' own rules before it is sent, so that errors can name the flag. The managers
+//! check again.
 
 use cluster_client::{Error, Exit};
 use cluster_model::{ServiceSpec, validate};
@@ -9,19 +9,19 @@ use cluster_wire::spec::service_spec_from_pb;
 use super::options;
 pub use super::options::Verb;
 
-/// A new spec.
+/// Checks a new spec.
 pub fn new(spec: &pb::ServiceSpec) -> Result<(), Error> {
     admit(Verb::Create, None, spec, &read(Verb::Create, spec)?)
 }
 
-/// A changed spec. When the one before breaks the rules that this program knows, the managers are
-/// newer or older and have their own: then they alone decide.
+/// Checks a changed spec. If the old spec already breaks this program's rules, the managers are of another release, and
+/// they alone decide.
 pub fn changed(before: &pb::ServiceSpec, after: &pb::ServiceSpec) -> Result<(), Error> {
     let Ok(before) = read(Verb::Update, before) else { return Ok(()) };
     admit(Verb::Update, Some(&before), after, &read(Verb::Update, after)?)
 }
 
-/// What is wrong with a new spec that no flags were given for: a field, and what to do.
+/// Returns the field and the problem of a new spec that did not come from flags.
 pub fn problem(spec: &pb::ServiceSpec) -> Option<(String, String)> {
     let read = match service_spec_from_pb(spec.clone()) {
         Ok(read) => read,
@@ -31,7 +31,7 @@ pub fn problem(spec: &pb::ServiceSpec) -> Option<(String, String)> {
     checked.err().map(|invalid| (invalid.field, invalid.problem))
 }
 
-/// Whether both say the same, though perhaps not by the same fields.
+/// Whether both mean the same, though perhaps in different fields.
 pub fn is_same(one: &pb::ServiceSpec, other: &pb::ServiceSpec) -> bool {
     let (one, other) = (service_spec_from_pb(one.clone()), service_spec_from_pb(other.clone()));
     matches!((one, other), (Ok(one), Ok(other)) if one == other)
@@ -61,7 +61,7 @@ fn refuse(verb: Verb, spec: &pb::ServiceSpec, field: &str, problem: &str) -> Err
     Error::usage(format!("{name}: {problem}"))
 }
 
-/// What a manager refused, with the flag that the field came from.
+/// Replaces the field in a manager's error by the flag that set it.
 pub fn explain(verb: Verb, spec: &pb::ServiceSpec, error: Error) -> Error {
     let named = error.message.strip_prefix("field `").and_then(|rest| rest.split_once("`: "));
     let Some((field, problem)) = named.filter(|_| error.exit == Exit::Refused) else {
@@ -197,8 +197,8 @@ mod tests {
 
     #[test]
     fn a_managers_refusal_gets_the_flags_name() {
-        let told = "field `job.schedule.cron`: `61 * * * *`: minute 61 is not 0-59";
-        let error = Error::from_status(&Failure::new(Code::InvalidField, told).into());
+        let message = "field `job.schedule.cron`: `61 * * * *`: minute 61 is not 0-59";
+        let error = Error::from_status(&Failure::new(Code::InvalidField, message).into());
         let error = explain(Verb::Create, &pb::ServiceSpec::default(), error);
         assert_eq!(error.message, "--schedule: `61 * * * *`: minute 61 is not 0-59");
         assert_eq!((error.exit, error.code), (Exit::Refused, Some(Code::InvalidField)));

@@ -154,7 +154,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     doubts.extend(doubts::templates(&pb::ServiceSpec::default(), &spec));
     doubts
         .extend(doubts::flag_after_image::<Args>(args.image_and_args.get(1..).unwrap_or_default()));
-    doubts::tell(invocation, &doubts);
+    doubts::warn(invocation, &doubts);
     let mut client = invocation.client()?;
     settle_roles(&mut spec, &mut client).await?;
     let keep_tag = args.registry.no_resolve_image;

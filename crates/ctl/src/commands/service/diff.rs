@@ -95,8 +95,8 @@ impl Difference {
             // No lists, or the same in another order.
             true => vec![[field, shown(from), shown(to)]],
             false => {
-                let told = |items: String| if items.is_empty() { "-".to_owned() } else { items };
-                vec![[field, told(gone), told(new)]]
+                let listed = |items: String| if items.is_empty() { "-".to_owned() } else { items };
+                vec![[field, listed(gone), listed(new)]]
             }
         }
     }
@@ -245,17 +245,17 @@ mod tests {
         let new =
             pb::ContainerSpec { image: "web:2".into(), env: env(&["B=3", "C=4"]), ..old.clone() };
         let new = pb::ContainerSpec { user: None, ..new };
-        let told = differences(
+        let listed = differences(
             &task(&revision(1, old.clone(), &[])),
             &task(&revision(2, new, &["node.role==worker"])),
         )
         .unwrap();
-        let told: Vec<(String, Option<Value>, Option<Value>)> =
-            told.into_iter().map(|one| (one.field, one.from, one.to)).collect();
+        let listed: Vec<(String, Option<Value>, Option<Value>)> =
+            listed.into_iter().map(|one| (one.field, one.from, one.to)).collect();
         let row =
             |field: &str, from: Option<Value>, to: Option<Value>| (field.to_owned(), from, to);
         assert_eq!(
-            told,
+            listed,
             [
                 row("constraints", Some(json!([])), Some(json!(["node.role==worker"]))),
                 row("container.env.A", Some(json!("1")), None),

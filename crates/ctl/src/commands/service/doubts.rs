@@ -1,4 +1,4 @@
-//! What is done as asked, although it may not be what was meant: told, never refused.
+//! Warnings about probable mistakes, which are never refused.
 
 use cluster_compose::values::environment::key_of;
 use cluster_compose::values::template;
@@ -11,12 +11,12 @@ use crate::invocation::Invocation;
 pub fn templates(before: &pb::ServiceSpec, spec: &pb::ServiceSpec) -> Vec<String> {
     let known = environment(before);
     let new = environment(spec).iter().filter(|pair| !known.contains(pair));
-    let told = new.filter_map(|pair| {
+    let warnings = new.filter_map(|pair| {
         let problem = template::unknown(pair)?;
         let key = shortened(&one_line(key_of(pair)), 60);
         Some(format!("--env {key}: {problem}"))
     });
-    told.collect()
+    warnings.collect()
 }
 
 fn environment(spec: &pb::ServiceSpec) -> &[String] {
@@ -44,7 +44,7 @@ pub fn flag_after_image<A: clap::Args>(arguments: &[String]) -> Option<String> {
     })
 }
 
-pub fn tell(invocation: &mut Invocation, doubts: &[String]) {
+pub fn warn(invocation: &mut Invocation, doubts: &[String]) {
     for doubt in doubts {
         invocation.printer.say(&format!("warning: {doubt}"));
     }
@@ -56,20 +56,20 @@ mod tests {
     use crate::commands::service::create;
 
     #[test]
-    fn only_flags_of_ours_are_told() {
-        let told = |words: &[&str]| {
+    fn only_flags_of_ours_get_a_warning() {
+        let warnings = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
             flag_after_image::<create::Args>(&words)
         };
-        assert!(told(&["--replicas", "3"]).unwrap().contains("`--replicas`"));
-        assert!(told(&["--publish=80:80"]).is_some());
+        assert!(warnings(&["--replicas", "3"]).unwrap().contains("`--replicas`"));
+        assert!(warnings(&["--publish=80:80"]).is_some());
         for words in [&["serve", "--replicas", "3"][..], &["--config", "x"], &["--", "-x"], &[]] {
-            assert_eq!(told(words), None, "{words:?}");
+            assert_eq!(warnings(words), None, "{words:?}");
         }
     }
 
     #[test]
-    fn unknown_placeholders_are_told_of_once() {
+    fn unknown_placeholders_get_one_warning() {
         let spec = |env: &[&str]| {
             let env = env.iter().map(|pair| (*pair).to_owned()).collect();
             let container = pb::ContainerSpec { env, ..Default::default() };
@@ -77,9 +77,9 @@ mod tests {
             pb::ServiceSpec { task: Some(task), ..Default::default() }
         };
         let asked = spec(&["SLOT={{.Task.Slot}}", "TIER={{.Service.Tier}}", "LOG={{.Level}}"]);
-        let told = templates(&spec(&[]), &asked);
-        assert_eq!(told.len(), 1, "{told:?}");
-        assert!(told[0].starts_with("--env TIER") && told[0].contains("write the value"));
+        let warnings = templates(&spec(&[]), &asked);
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].starts_with("--env TIER") && warnings[0].contains("write the value"));
         assert_eq!(templates(&asked, &asked), Vec::<String>::new());
     }
 }

@@ -110,7 +110,7 @@ pub async fn refuse_invalid(
 ) -> Result<(), Error> {
     match ask(client, changes).await {
         Err(error) if error.code == Some(Code::InvalidField) => Err(error),
-        // Whoever cannot plan now may still do the work.
+        // A failed forecast does not prevent the change.
         _ => Ok(()),
     }
 }

@@ -92,22 +92,22 @@ mod tests {
         assert!(lacks_image(&Task { error, ..task.clone() }));
         assert!(!lacks_image(&Task { started_at_ms: 1, ..task.clone() }));
         let nodes = [node("w1", "app:1"), node("w2", "app:2")];
-        let told = advice_beside(&task, &nodes);
-        assert!(told.contains("is on w1, and not on w2"), "{told}");
+        let advice = advice_beside(&task, &nodes);
+        assert!(advice.contains("is on w1, and not on w2"), "{advice}");
         assert!(
-            told.contains("`clusterctl image load --node w2 docker.io/library/app:1`"),
-            "{told}"
+            advice.contains("`clusterctl image load --node w2 docker.io/library/app:1`"),
+            "{advice}"
         );
-        let told = advice_beside(&task, &nodes[1..]);
-        assert!(told.starts_with("`clusterctl image load docker.io/"), "{told}");
+        let advice = advice_beside(&task, &nodes[1..]);
+        assert!(advice.starts_with("`clusterctl image load docker.io/"), "{advice}");
         // What a registry moved the name to did not come, and no archive helps.
         let nodes = [node("w1", "app:1"), with("w2", "app:1", "sha256:b"), node("w3", "app:1")];
-        let told = advice_beside(&task, &nodes);
-        assert!(!told.contains("archive"), "{told}");
+        let advice = advice_beside(&task, &nodes);
+        assert!(!advice.contains("archive"), "{advice}");
         // Another archive brought the name there.
         let error = "app:1 is another image on this node than the service's".into();
-        let told = advice_beside(&Task { error, ..task }, &nodes);
-        assert!(told.contains("app:1 is another image on w2 than on w1"), "{told}");
-        assert!(told.ends_with("`clusterctl image load --node w2`"), "{told}");
+        let advice = advice_beside(&Task { error, ..task }, &nodes);
+        assert!(advice.contains("app:1 is another image on w2 than on w1"), "{advice}");
+        assert!(advice.ends_with("`clusterctl image load --node w2`"), "{advice}");
     }
 }

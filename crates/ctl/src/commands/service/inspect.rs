@@ -63,8 +63,8 @@ fn describe(view: &ServiceView, now: u64) -> String {
         text.push_str("events:\n");
         let last = view.events.iter().rev().take(EVENTS_SHOWN);
         let rows = last.map(|event| (ago(event.at_ms, now), event.text.clone()));
-        for (age, told) in rows {
-            text.push_str(&format!("  {age:<15} {}\n", one_line(&told)));
+        for (age, detail) in rows {
+            text.push_str(&format!("  {age:<15} {}\n", one_line(&detail)));
         }
     }
     text
@@ -171,10 +171,10 @@ fn rollout(rollout: &RolloutView, now: u64) -> String {
         0 => String::new(),
         count => format!(", {count} failed"),
     };
-    let told = if message.is_empty() { String::new() } else { format!(": {message}") };
+    let detail = if message.is_empty() { String::new() } else { format!(": {message}") };
     let since = ago(*since_ms, now);
     format!(
-        "{kind} from revision {from} to {to} {state} {since}, {done} of {total} moved{failed}{told}"
+        "{kind} from revision {from} to {to} {state} {since}, {done} of {total} moved{failed}{detail}"
     )
 }
 

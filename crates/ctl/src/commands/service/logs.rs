@@ -117,7 +117,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
 }
 
-/// By the cluster's time, which only an answer tells.
+/// Uses the cluster's time, which is known only after a response.
 async fn since_ms(since: Option<Moment>, client: &mut Client) -> Result<u64, Error> {
     if let Some(Moment::Ago(_)) = since {
         client.get_cluster(GetClusterRequest { stale: true, ..Default::default() }).await?;

@@ -38,7 +38,7 @@ pub fn keep(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     place(&mut options.files, &before.files, using);
 }
 
-/// The same for networks and the names in them, where whoever wrote them had no order in mind.
+/// The same for networks and their aliases, for sources in which their order has no meaning.
 pub fn keep_networks(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     let known = networks(&mut before.clone()).map(std::mem::take).unwrap_or_default();
     let Some(networks) = networks(spec) else { return };

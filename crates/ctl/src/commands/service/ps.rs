@@ -156,7 +156,7 @@ fn state(row: &TaskView, now: u64) -> String {
     }
 }
 
-/// An error tells its cause last, behind what was being done, so that end of it stays.
+/// An error names its cause last, after what was being done, so its end is kept.
 fn in_short(row: &TaskView) -> String {
     let why = why(row);
     if row.error.is_empty() || why.chars().count() <= REASON_WIDTH {
@@ -170,7 +170,7 @@ fn in_short(row: &TaskView) -> String {
     }
 }
 
-/// What is told of stands at one end of a sentence, and what about it at the other.
+/// Keeps both ends: the subject is at one, and what happened to it at the other.
 fn both_ends(text: &str) -> String {
     let characters: Vec<char> = text.chars().collect();
     let half = (REASON_WIDTH - 1) / 2;

@@ -60,7 +60,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut goals = Vec::new();
     let asked = for_each(invocation, &args.targets, async |invocation, target| {
         let (goal, doubts) = scale(&mut client, target, args).await?;
-        doubts::tell(invocation, &doubts);
+        doubts::warn(invocation, &doubts);
         invocation.printer.data(&goal.id)?;
         goals.push(goal);
         Ok(())

@@ -1,5 +1,5 @@
-//! Flags that `service create` and `service update` share: fields with one value. What is not
-//! given is left as it is; an empty text takes a setting back.
+//! Flags that `service create` and `service update` share: fields with one value. What is not given stays as it is; an
+//! empty text resets a setting.
 
 mod health;
 mod jobs;

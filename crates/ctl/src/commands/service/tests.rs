@@ -1,4 +1,4 @@
-//! Whole command lines against a manager that says what it is told to.
+//! Whole command lines against a scripted manager.
 
 mod jobs;
 mod verbs;

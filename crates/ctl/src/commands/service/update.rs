@@ -133,8 +133,8 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         return steer::run(invocation, &args.service, Steer::Resume, &args.patience).await;
     }
     check::changed(&before, &spec)?;
-    doubts::tell(invocation, &doubts::templates(&before, &spec));
-    doubts::tell(invocation, &scale::empty::slots(&mut client, &before, &spec).await);
+    doubts::warn(invocation, &doubts::templates(&before, &spec));
+    doubts::warn(invocation, &scale::empty::slots(&mut client, &before, &spec).await);
     // Present though empty: absent would leave the options as they are.
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();
     container.options.get_or_insert_default();

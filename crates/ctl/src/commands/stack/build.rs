@@ -10,8 +10,8 @@ use crate::commands::image::load::put_on_workers;
 use crate::commands::image::source::{self, Builder};
 use crate::invocation::Invocation;
 
-/// Builds each image once, and gives it to all workers. Its tag tells its content, so that services are updated when
-/// that changes, and only then.
+/// Builds each image once, and loads it onto all workers. Its tag is derived from its content, so that services are
+/// updated when that changes, and only then.
 pub async fn images(stack: &mut Stack, invocation: &mut Invocation) -> Result<(), Error> {
     let mut built: BTreeMap<String, String> = BTreeMap::new();
     for member in &mut stack.services {

@@ -197,7 +197,7 @@ impl Project {
         self.stack(invocation)
     }
 
-    /// The same, and tells what is done otherwise than it says.
+    /// The same, and prints each deviation from the file.
     pub fn stack(&self, invocation: &mut Invocation) -> Result<Stack, Error> {
         let unset = self.loaded.unset.iter();
         let unset: Vec<String> =
@@ -207,10 +207,10 @@ impl Project {
         }
         let stack = self.read()?;
         // Services may have the same file of variables as the Compose file.
-        let is_told =
+        let is_reported =
             |notice: &Notice| unset.contains(&format!("{}: {}", notice.at, notice.effect));
-        let notices = stack.notices.iter().filter(|notice| !is_told(notice));
-        for line in told(notices) {
+        let notices = stack.notices.iter().filter(|notice| !is_reported(notice));
+        for line in notice_lines(notices) {
             invocation.printer.say(&format!("notice: {line}"));
         }
         Ok(stack)
@@ -233,7 +233,7 @@ pub fn warn_of_missing(missing: &[Problem], invocation: &mut Invocation) {
 const OTHERS_NAMED: usize = 12;
 
 /// A line for each effect, with the first place that it is about.
-fn told<'a>(notices: impl Iterator<Item = &'a Notice>) -> Vec<String> {
+fn notice_lines<'a>(notices: impl Iterator<Item = &'a Notice>) -> Vec<String> {
     let mut effects: Vec<(&str, Vec<&str>)> = Vec::new();
     for Notice { at, effect } in notices {
         match effects.iter_mut().find(|(known, _)| known == effect) {

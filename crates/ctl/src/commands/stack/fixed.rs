@@ -230,17 +230,17 @@ mod tests {
             ..VolumeSpec::default()
         };
         let of = |size| with(&[("type", "tmpfs"), ("o", size)], 0);
-        let told = |one: &str, other: &str| Some((one.to_owned(), other.to_owned()));
+        let pair = |one: &str, other: &str| Some((one.to_owned(), other.to_owned()));
         assert_eq!(
             difference(&of("size=10m"), &of("size=20m")),
-            told("`o: size=10m`", "`o: size=20m`")
+            pair("`o: size=10m`", "`o: size=20m`")
         );
         assert_eq!(difference(&of("size=10m"), &of("size=10m")), None);
         assert_eq!(
             difference(&with(&[], 0), &with(&[("o", "ro")], 0)),
-            told("nothing in its place", "`o: ro`")
+            pair("nothing in its place", "`o: ro`")
         );
-        assert_eq!(difference(&with(&[], 1 << 30), &with(&[], 2 << 30)), told("1GiB", "2GiB"));
+        assert_eq!(difference(&with(&[], 1 << 30), &with(&[], 2 << 30)), pair("1GiB", "2GiB"));
         // A file that says no size is content with any.
         assert_eq!(difference(&with(&[], 1 << 30), &with(&[], 0)), None);
     }

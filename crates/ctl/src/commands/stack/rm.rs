@@ -59,12 +59,12 @@ async fn remove(
                 ..Default::default()
             };
             let done = is_gone(client.remove_file(request).await.map(drop));
-            removed += tell(done, kind.name(), &file.name, invocation);
+            removed += report(done, kind.name(), &file.name, invocation);
         }
     }
     for network in present.networks.iter().filter(|network| is_of(stack, &network.labels)) {
         let done = is_gone(remove_network(network, stack, &present, client).await);
-        removed += tell(done, "network", &network.name, invocation);
+        removed += report(done, "network", &network.name, invocation);
     }
     if removed == 0 {
         return Err(unknown(stack));
@@ -115,7 +115,7 @@ pub fn is_gone(done: Result<(), Error>) -> Result<(), Error> {
 }
 
 /// What services of others use stays, and keeps nothing else from being removed. How many were.
-fn tell(done: Result<(), Error>, kind: &str, name: &str, invocation: &mut Invocation) -> usize {
+fn report(done: Result<(), Error>, kind: &str, name: &str, invocation: &mut Invocation) -> usize {
     match done {
         Ok(()) => {
             invocation.printer.say(&format!("{kind} {name} is removed"));

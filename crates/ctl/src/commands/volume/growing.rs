@@ -10,11 +10,11 @@ use crate::invocation::Invocation;
 use crate::text::bytes;
 
 const PERIOD: Duration = Duration::from_millis(300);
-/// Nodes hear of it at once, and grow what can grow.
+/// Nodes receive the change at once, and grow the parts that can grow.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Says which parts do not have it yet.
-pub async fn tell(name: &str, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn report(name: &str, invocation: &mut Invocation) -> Result<(), Error> {
     let begun = Instant::now();
     loop {
         let known = all(false, true, invocation).await?;

@@ -73,19 +73,19 @@ async fn arrive(
     invocation: &mut Invocation,
 ) -> Result<Vec<String>, Error> {
     let name = moved.split_once('/').map_or("", |(_, name)| name);
-    let mut told = None;
+    let mut reported = None;
     let mut target = String::new();
-    let mut heard = Instant::now();
+    let mut progress_at = Instant::now();
     loop {
         let known = match find(volume, false, invocation).await {
             // The move does not need them all the time either.
-            Err(error) if error.exit == Exit::Unreachable && heard.elapsed() < ABSENCE => {
+            Err(error) if error.exit == Exit::Unreachable && progress_at.elapsed() < ABSENCE => {
                 tokio::time::sleep(PERIOD).await;
                 continue;
             }
             known => known?,
         };
-        heard = Instant::now();
+        progress_at = Instant::now();
         let Some(part) = known.parts.iter().find(|part| part.name == name) else {
             return Err(Error::refused(format!("the data of {moved} was given up meanwhile")));
         };
@@ -104,9 +104,9 @@ async fn arrive(
         }
         target.clone_from(&part.moves_to);
         let stage = stage(part);
-        if told != Some(stage) && !patience.is_quiet() {
+        if reported != Some(stage) && !patience.is_quiet() {
             invocation.printer.say(&format!("{moved}: {stage}"));
-            told = Some(stage);
+            reported = Some(stage);
         }
         tokio::time::sleep(PERIOD).await;
     }

@@ -1,4 +1,4 @@
-//! Whole command lines against a manager that says what it is told to.
+//! Whole command lines against a scripted manager.
 
 use cluster_pb::control::v1::{
     GetServiceResponse, MoveVolumeRequest, Volume, VolumePart, WatchServiceResponse,
@@ -39,7 +39,7 @@ fn more_room_that_does_not_come_at_once_is_told() {
     assert_eq!((ran.code, ran.out.as_str()), (0, "db\n"), "{}", ran.err);
     assert!(ran.err.contains("db/1 on worker-2 has 200MiB for now: it gets"), "{}", ran.err);
     assert!(ran.err.contains("`clusterctl service restart postgres`"), "{}", ran.err);
-    // Whoever asks again hears it again.
+    // Repeating the command repeats the message.
     let mut script = volumes(late.clone());
     script.volumes[0].spec = Some(VolumeSpec { size_bytes: 300 << 20, ..Default::default() });
     let (ran, _manager) = run(script, &["volume", "update", "--size", "300M", "db"]);

@@ -1,4 +1,4 @@
-//! What lines in Docker's words print, against a manager that says what it is told to.
+//! What lines in Docker's words print, against a scripted manager.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;

@@ -1,5 +1,5 @@
-//! Commands of Docker's tutorials, its reference and cheat sheets, without the word `docker`, and the
-//! wanted answer to each.
+//! Commands of Docker's tutorials, its reference and cheat sheets, without the word `docker`, and the expected reply to
+//! each.
 
 pub enum ExpectedReply {
     Works,

@@ -19,7 +19,7 @@ use crate::output::Format;
 use crate::text::bytes;
 
 /// Bytes between two lines of progress.
-const TELL_EVERY: u64 = 8 << 20;
+const REPORT_EVERY: u64 = 8 << 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -120,7 +120,7 @@ async fn receive(
         .mode(0o600)
         .open(path)
         .map_err(failing("make", path))?;
-    let (mut got, mut told) = (0u64, 0u64);
+    let (mut got, mut reported) = (0u64, 0u64);
     loop {
         let next = tokio::time::timeout(patience, parts.message()).await;
         let part = match next {
@@ -135,8 +135,8 @@ async fn receive(
             Some(Part::Chunk(chunk)) => {
                 file.write_all(&chunk).map_err(failing("write", path))?;
                 got += chunk.len() as u64;
-                if got >= told + TELL_EVERY {
-                    told = got;
+                if got >= reported + REPORT_EVERY {
+                    reported = got;
                     invocation.printer.say(&format!("{} saved", bytes(got)));
                 }
             }

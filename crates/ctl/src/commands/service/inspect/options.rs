@@ -6,7 +6,7 @@ use cluster_model::spec::{Attachment, ContainerOptions};
 use super::Rows;
 use crate::commands::service::options::describe;
 
-/// Mode of a file for which nobody asked for another.
+/// The default mode of a secret or config.
 const USUAL_MODE: u32 = 0o444;
 
 pub fn rows(options: &ContainerOptions) -> Rows {

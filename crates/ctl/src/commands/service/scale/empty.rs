@@ -23,9 +23,9 @@ pub async fn slots(
     if !is_replicated || spec.replicas <= before.replicas || volumes(spec).is_empty() {
         return Vec::new();
     }
-    // Without an answer there is nothing to say; the change itself will tell why.
+    // Without a response there is nothing to warn of; the change itself will report the error.
     let answer = client.list_volumes(ListVolumesRequest { stale: false, measured: false }).await;
-    answer.map_or_else(|_| Vec::new(), |answer| told(spec, &answer.volumes))
+    answer.map_or_else(|_| Vec::new(), |answer| warnings(spec, &answer.volumes))
 }
 
 fn volumes(spec: &pb::ServiceSpec) -> BTreeSet<&str> {
@@ -35,11 +35,11 @@ fn volumes(spec: &pb::ServiceSpec) -> BTreeSet<&str> {
     volumes.map(|mount| mount.source.as_str()).collect()
 }
 
-fn told(spec: &pb::ServiceSpec, known: &[Volume]) -> Vec<String> {
+fn warnings(spec: &pb::ServiceSpec, known: &[Volume]) -> Vec<String> {
     let used = volumes(spec);
     let own = known.iter().filter(|volume| used.contains(volume.name.as_str()));
     let own = own.filter(|volume| match volume.owner.as_str() {
-        // Managers of an older release do not tell whose it is.
+        // Managers of an older release do not return its owner.
         "" => volume.services.iter().all(|user| *user == spec.name),
         owner => owner == spec.name,
     });
@@ -97,10 +97,10 @@ mod tests {
     fn a_second_database_begins_empty_and_is_reached_by_the_same_name() {
         let one = || volume(&["1"], "db", &["backup", "db"]);
         let said = "slot 2 begins with an empty pgdata/2; the name db leads to both";
-        assert_eq!(told(&service(2), &[one()]), [said]);
-        assert_eq!(told(&service(2), &[volume(&["1"], "", &["db"])]), [said]);
+        assert_eq!(warnings(&service(2), &[one()]), [said]);
+        assert_eq!(warnings(&service(2), &[volume(&["1"], "", &["db"])]), [said]);
         let said = "slots 2, 3 begin with empty parts of pgdata; the name db leads to all";
-        assert_eq!(told(&service(3), &[one()]), [said]);
+        assert_eq!(warnings(&service(3), &[one()]), [said]);
         for nothing_new in [
             volume(&["1", "2"], "db", &["db"]),
             volume(&["1"], "other", &["db", "other"]),
@@ -110,7 +110,7 @@ mod tests {
             volume(&["worker-1"], "db", &["db"]),
             volume(&[], "db", &["db"]),
         ] {
-            assert_eq!(told(&service(2), &[nothing_new]), Vec::<String>::new());
+            assert_eq!(warnings(&service(2), &[nothing_new]), Vec::<String>::new());
         }
     }
 }

@@ -196,7 +196,7 @@ fn close(ports: &mut Vec<pb::PortSpec>, gone: &pb::PortSpec) -> Result<(), Error
     if let Some(published) = known().find(|port| port.published == number)
         && !known().any(|port| port.target == number)
     {
-        // Not done at once: who says the same twice must not close another port.
+        // Only a hint: repeating the same command must not close another port.
         let hint = format!("{flag} {} closes the published port {number}", pair(published));
         return Err(missing(flag, &number).hint(hint));
     }
