@@ -384,3 +384,19 @@ impl Client {
         self.or_refusal(responses.map(Response::into_inner)).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{ca, context};
+
+    /// Programs want to use a client in tasks of their own, which needs futures that are `Send`.
+    #[tokio::test]
+    async fn a_client_works_in_a_spawned_task() {
+        let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let context = context(&ca("c1"), "test", vec![frozen.local_addr().unwrap().to_string()]);
+        let mut client = Client::new(&context, Duration::from_millis(100)).unwrap();
+        let listed = tokio::spawn(async move { client.all_services(false).await }).await.unwrap();
+        assert_eq!(listed.unwrap_err().exit, Exit::Unreachable);
+    }
+}

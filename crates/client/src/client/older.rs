@@ -1,10 +1,12 @@
 //! Fields of requests that managers of an earlier release do not know. They would silently ignore them, so such requests
 //! are not sent to them.
 
+use std::mem::take;
+
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as types;
-use cluster_wire::releases::REPLACES_SERVICES;
+use cluster_wire::releases::{REPLACES_SERVICES, UNDERSTANDS};
 use cluster_wire::{Code, Failure};
 
 /// The release that brought all of the fields of specs below; see [`cluster_wire::releases`].
@@ -56,15 +58,17 @@ pub fn in_forecast(request: &pb::ForecastRequest) -> Newer {
 fn of_service(spec: Option<&types::ServiceSpec>) -> Newer {
     let Some(spec) = spec else { return Newer::default() };
     let mut fields = Vec::new();
+    let mut has_newest_option = false;
     ports("ports", &spec.ports, &mut fields);
     if let Some(task) = &spec.task {
         ports("host_ports", &task.host_ports, &mut fields);
         if let Some(container) = &task.container {
             mounts(&container.mounts, &mut fields);
-            container.options.iter().for_each(|of| options(of, &mut fields));
+            has_newest_option = container.options.iter().any(|of| options(of, &mut fields));
         }
     }
-    Newer(fields.into_iter().map(|field| (SECOND_RELEASE, field)).collect())
+    let newest = has_newest_option.then(|| (UNDERSTANDS, "options".to_owned()));
+    Newer(fields.into_iter().map(|field| (SECOND_RELEASE, field)).chain(newest).collect())
 }
 
 fn ports(name: &str, ports: &[types::PortSpec], fields: &mut Vec<String>) {
@@ -79,7 +83,7 @@ fn ports(name: &str, ports: &[types::PortSpec], fields: &mut Vec<String>) {
     }
 }
 
-/// Every field is named, here and below, so that nobody forgets the next one.
+/// Every field is named, so that nobody forgets the next one.
 fn mounts(mounts: &[types::Mount], fields: &mut Vec<String>) {
     for (place, mount) in mounts.iter().enumerate() {
         let types::Mount {
@@ -106,60 +110,36 @@ fn mounts(mounts: &[types::Mount], fields: &mut Vec<String>) {
     }
 }
 
-fn options(options: &types::ContainerOptions, fields: &mut Vec<String>) {
-    let types::ContainerOptions {
-        // Managers write it.
-        image_digest: _,
-        cap_add,
-        cap_drop,
-        ulimits,
-        sysctls,
-        init,
-        devices,
-        dns,
-        dns_search,
-        dns_options,
-        hosts,
-        groups,
-        tty,
-        pids_limit,
-        oom_score_adj,
-        shm_size_bytes,
-        tmpfs,
-        security_opts,
-        privileged,
-        log,
-        image_check: times,
-        networks,
-        endpoint_mode: _,
-        files,
-        keep_unhealthy,
-    } = options;
+/// Returns whether options are set beyond those of the second release. Such an option needs no line here: until a
+/// release lists it, it is sent only to managers that understand as much as this program.
+fn options(options: &types::ContainerOptions, fields: &mut Vec<String>) -> bool {
+    // Managers write the digest.
+    let mut rest = types::ContainerOptions { image_digest: None, ..options.clone() };
     let set = [
-        ("cap_add", !cap_add.is_empty()),
-        ("cap_drop", !cap_drop.is_empty()),
-        ("ulimits", !ulimits.is_empty()),
-        ("sysctls", !sysctls.is_empty()),
-        ("init", *init),
-        ("devices", !devices.is_empty()),
-        ("dns", !dns.is_empty()),
-        ("dns_search", !dns_search.is_empty()),
-        ("dns_options", !dns_options.is_empty()),
-        ("hosts", !hosts.is_empty()),
-        ("groups", !groups.is_empty()),
-        ("tty", *tty),
-        ("pids_limit", pids_limit.is_some()),
-        ("oom_score_adj", *oom_score_adj != 0),
-        ("shm_size", *shm_size_bytes != 0),
-        ("tmpfs", !tmpfs.is_empty()),
-        ("security_opts", !security_opts.is_empty()),
-        ("privileged", *privileged),
-        ("log", log.is_some()),
-        ("networks", !networks.is_empty()),
-        ("endpoint_mode", options.endpoint_mode() == types::EndpointMode::Dnsrr),
-        ("keep_unhealthy", *keep_unhealthy),
+        ("cap_add", was_set(&mut rest.cap_add)),
+        ("cap_drop", was_set(&mut rest.cap_drop)),
+        ("ulimits", was_set(&mut rest.ulimits)),
+        ("sysctls", was_set(&mut rest.sysctls)),
+        ("init", was_set(&mut rest.init)),
+        ("devices", was_set(&mut rest.devices)),
+        ("dns", was_set(&mut rest.dns)),
+        ("dns_search", was_set(&mut rest.dns_search)),
+        ("dns_options", was_set(&mut rest.dns_options)),
+        ("hosts", was_set(&mut rest.hosts)),
+        ("groups", was_set(&mut rest.groups)),
+        ("tty", was_set(&mut rest.tty)),
+        ("pids_limit", was_set(&mut rest.pids_limit)),
+        ("oom_score_adj", was_set(&mut rest.oom_score_adj)),
+        ("shm_size", was_set(&mut rest.shm_size_bytes)),
+        ("tmpfs", was_set(&mut rest.tmpfs)),
+        ("security_opts", was_set(&mut rest.security_opts)),
+        ("privileged", was_set(&mut rest.privileged)),
+        ("log", was_set(&mut rest.log)),
+        ("networks", was_set(&mut rest.networks)),
+        ("endpoint_mode", take(&mut rest.endpoint_mode) == i32::from(types::EndpointMode::Dnsrr)),
+        ("keep_unhealthy", was_set(&mut rest.keep_unhealthy)),
     ];
-    let times = times.unwrap_or_default();
+    let times = rest.image_check.take().unwrap_or_default();
     let times = [
         ("image_check.interval", times.interval_ms.is_some()),
         ("image_check.timeout", times.timeout_ms.is_some()),
@@ -169,5 +149,38 @@ fn options(options: &types::ContainerOptions, fields: &mut Vec<String>) {
     ];
     let set = set.into_iter().chain(times).filter(|(_, is_set)| *is_set);
     fields.extend(set.map(|(field, _)| format!("options.{field}")));
-    fields.extend((0..files.len()).map(|place| format!("options.files[{place}]")));
+    fields.extend((0..take(&mut rest.files).len()).map(|place| format!("options.files[{place}]")));
+    rest != types::ContainerOptions::default()
+}
+
+/// Resets a field, and returns whether it was set.
+fn was_set<T: Default + PartialEq>(field: &mut T) -> bool {
+    take(field) != T::default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn needs(options: types::ContainerOptions) -> Vec<(u32, String)> {
+        let container =
+            types::ContainerSpec { options: Some(options.into()), ..Default::default() };
+        let task = types::TaskSpec { container: Some(container), ..Default::default() };
+        of_service(Some(&types::ServiceSpec { task: Some(task), ..Default::default() })).0
+    }
+
+    #[test]
+    fn listed_options_need_only_the_second_release() {
+        let harmless = types::ContainerOptions {
+            image_digest: Some("sha256:1".into()),
+            endpoint_mode: types::EndpointMode::Vip.into(),
+            image_check: Some(types::CheckTimes::default()),
+            ..Default::default()
+        };
+        assert_eq!(needs(harmless.clone()), []);
+        let files = vec![types::FileUse::default()];
+        let set = types::ContainerOptions { pids_limit: Some(0), files, ..harmless };
+        let fields = ["options.pids_limit", "options.files[0]"];
+        assert_eq!(needs(set), fields.map(|field| (SECOND_RELEASE, field.to_owned())));
+    }
 }
