@@ -44,13 +44,13 @@ struct Lacks {
 }
 
 #[test]
-fn a_cluster_of_the_first_release_is_upgraded_under_load() {
-    is_upgraded(released::FIRST, &Lacks { options: true, traffic: true });
+fn a_cluster_of_0_1_0_is_upgraded_under_load() {
+    is_upgraded("0.1.0", &Lacks { options: true, traffic: true });
 }
 
 #[test]
-fn a_cluster_of_the_second_release_is_upgraded_under_load() {
-    is_upgraded(released::ALL[1], &Lacks { options: false, traffic: false });
+fn a_cluster_of_0_2_0_is_upgraded_under_load() {
+    is_upgraded("0.2.0", &Lacks { options: false, traffic: false });
 }
 
 /// A service whose replicas have data must come up whichever programs are new by now.
@@ -100,7 +100,7 @@ fn is_upgraded(release: &str, lacks: &Lacks) {
             settled(&cluster, NODES);
             let create = || create_with_options(&cluster, manager, "options");
             if managers.last() == Some(manager) {
-                // The leader hears of it with the next answer.
+                // The leader learns of it with the next response.
                 until("all managers understand it", SOON, || match create() {
                     ran if ran.code == 0 => Ok(()),
                     ran => Err(format!("{ran:?}")),
@@ -136,9 +136,9 @@ fn is_upgraded(release: &str, lacks: &Lacks) {
     for (name, tasks) in with_data {
         assert_eq!(ids(&cluster.running(name)), tasks, "a task of {name} was replaced");
     }
-    // Of the first release no worker could run it.
+    // No worker of 0.1.0 could run it.
     cluster.wait_running("options", 1, SOON);
-    // Whoever has not upgraded his own program yet goes on with it.
+    // Users who have not upgraded `clusterctl` yet can still use it.
     let context = cluster.lab().client_context_file();
     let ran = cluster.ctl_of(&old, Place::Client, &context, &["service", "scale", "web=5"]);
     assert_eq!(ran.code, 0, "{ran:?}");

@@ -98,7 +98,7 @@ fn of_command(
     words: Words,
     lines: &mut Lines,
 ) {
-    let snapshot = Release::named(released::FIRST).snapshot();
+    let snapshot = Release::named("0.1.0").snapshot();
     let compose = home.folder.path().join("compose.yaml");
     std::fs::write(&compose, "services: {text: {image: 'web:1', networks: {}}}\n")
         .expect("written");
@@ -126,7 +126,7 @@ struct Home {
 
 fn home() -> Home {
     let folder = tempfile::tempdir().expect("a folder");
-    released::unpack(&Release::named(released::FIRST).file("lab.tar.gz"), folder.path());
+    released::unpack(&Release::named("0.1.0").file("lab.tar.gz"), folder.path());
     let definitions = Arc::new(Definitions::today());
     let mut managers = BTreeMap::new();
     for turn in 0..=definitions.turns() {

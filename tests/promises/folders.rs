@@ -39,10 +39,10 @@ fn lost(path: &str, kept: &Value, now: &Value) -> Vec<String> {
 }
 
 macro_rules! of_each_release {
-    ($($name:ident = $commit:literal;)*) => {
+    ($($name:ident = $version:literal;)*) => {
         #[test]
         fn each_release_is_opened() {
-            assert_eq!([$($commit),*], released::ALL);
+            assert_eq!([$($version),*], released::ALL.map(|(version, _)| version));
         }
 
         $(mod $name {
@@ -50,28 +50,28 @@ macro_rules! of_each_release {
 
             #[test]
             fn a_managers_folder_holds_the_state_that_was_written() {
-                super::holds_the_state(&Release::named($commit));
+                super::holds_the_state(&Release::named($version));
             }
 
             #[test]
             #[cfg_attr(not(target_arch = "x86_64"), ignore = "the kept containers hold x86-64 programs")]
             fn a_cluster_goes_on_where_the_power_went() {
-                super::goes_on(&Release::named($commit));
+                super::goes_on(&Release::named($version));
             }
 
             #[test]
             #[cfg_attr(not(target_arch = "x86_64"), ignore = "the kept containers hold x86-64 programs")]
             fn a_locked_cluster_goes_on_with_its_key() {
-                super::goes_on_with_its_key(&Release::named($commit));
+                super::goes_on_with_its_key(&Release::named($version));
             }
         })*
     };
 }
 
 of_each_release! {
-    of_40552f7 = "40552f7";
-    of_8f49519 = "8f49519";
-    of_a5ac24b = "a5ac24b";
+    of_0_1_0 = "0.1.0";
+    of_0_2_0 = "0.2.0";
+    of_0_3_0_dev_1 = "0.3.0-dev.1";
 }
 
 fn holds_the_state(release: &Release) {
@@ -123,11 +123,25 @@ fn everything_is_there(cluster: &Cluster, release: &Release, commands: &str) {
     for (line, kept) in release.said().answers.iter().filter(|(line, _)| line.starts_with(commands))
     {
         let now = cluster.json(&line.split(' ').collect::<Vec<_>>());
-        all.extend(lost(line, kept, &now));
+        all.extend(lost(line, &with_todays_version(line, kept), &now));
     }
-    // The first release called the schedule's creation its last launch. It has had none.
+    // 0.1.0 called the schedule's creation its last launch. It has had none.
     all.retain(|line| !line.contains("last_launch_ms") || !line.ends_with("became null"));
     assert!(all.is_empty(), "not as it was:\n{}", all.join("\n"));
+}
+
+/// A manager reports the version of the program that runs, not of the one that wrote its folder.
+fn with_todays_version(command: &str, kept: &Value) -> Value {
+    let mut kept = kept.clone();
+    let fields: &[&str] = match command {
+        "cluster info" => &["/version", "/managers/0/version"],
+        "manager ls" => &["/0/version"],
+        _ => &[],
+    };
+    for field in fields {
+        *kept.pointer_mut(field).expect("a version") = env!("CARGO_PKG_VERSION").into();
+    }
+    kept
 }
 
 /// Containers run again, in new tasks, from the image and with the volume that lay there; what ended ones

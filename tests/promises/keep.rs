@@ -1,7 +1,7 @@
 //! Makes what is kept of a release, with its own programs (`cluster_tests::released` says where they are
-//! found). Run once for each release, as root:
+//! found). Add the release to `released::ALL`, then run once, as root:
 //!
-//! `CLUSTER_KEEP=COMMIT cargo nextest run -p cluster-tests --test promises --run-ignored only keep`
+//! `CLUSTER_KEEP=VERSION cargo nextest run -p cluster-tests --test promises --run-ignored only keep`
 //!
 //! `keep_lists` makes the lists alone, `keep_folders` the rest.
 
@@ -147,7 +147,7 @@ fn fill(ctl: &Ctl<'_>) {
     ctl.wait_for("broken", "failed", 1);
 }
 
-/// One of everything that came after the first release.
+/// One of everything that came after 0.1.0.
 fn fill_newer(ctl: &Ctl<'_>) {
     let content = ctl.cluster.lab().folder().join("content");
     fs::write(&content, "kept\n").expect("a file");
@@ -252,13 +252,12 @@ fn keep_folders() {
 }
 
 /// The release, its commit and its programs.
-fn asked_for() -> (Release, String, PathBuf) {
-    let commit =
-        std::env::var("CLUSTER_KEEP").expect("CLUSTER_KEEP names the release by its commit");
-    let programs = released::programs(&commit).expect("the release's programs");
-    let release = Release::named(&commit);
+fn asked_for() -> (Release, &'static str, PathBuf) {
+    let version = std::env::var("CLUSTER_KEEP").expect("CLUSTER_KEEP names the version");
+    let programs = released::programs(&version).expect("the release's programs");
+    let release = Release::named(&version);
     fs::create_dir_all(release.file("")).expect("the release's folder");
-    (release, commit, programs)
+    (release, released::commit(&version), programs)
 }
 
 /// What the release offers and none before it did: from its programs, and from its commit.

@@ -15,7 +15,7 @@ use serde_json::Value;
 pub const LAB: &str = "kept";
 pub const MANAGER: &str = "manager-1";
 pub const WORKER: &str = "worker-1";
-/// A service with what the first release did not have.
+/// A service with what 0.1.0 did not have.
 pub const NEWER: &str = "newer";
 
 /// The folders of volume `data` in a worker's data folder: one, or since volumes are objects one for each slot.
@@ -54,8 +54,8 @@ pub struct Said {
 pub struct Release(PathBuf);
 
 impl Release {
-    pub fn named(commit: &str) -> Self {
-        Self(Path::new(env!("CARGO_MANIFEST_DIR")).join("promises").join(commit))
+    pub fn named(version: &str) -> Self {
+        Self(Path::new(env!("CARGO_MANIFEST_DIR")).join("promises").join(version))
     }
 
     pub fn file(&self, name: &str) -> PathBuf {

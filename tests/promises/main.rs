@@ -1,7 +1,7 @@
 //! What users and older programs rely on, release by release: folders that a release wrote open whole, and
 //! what it offered is still there. docs/upgrades.md says what is promised.
 //!
-//! `tests/promises/COMMIT` holds what is kept of a release; `keep` makes it.
+//! `tests/promises/VERSION` holds what is kept of a release; `keep` makes it.
 
 mod alone;
 mod answers;

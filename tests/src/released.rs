@@ -11,32 +11,44 @@ use std::process::Command;
 
 use crate::install;
 
-/// The releases whose promises are kept, the oldest first.
-pub const ALL: [&str; 3] = [FIRST, "8f49519", "a5ac24b"];
-pub const FIRST: &str = "40552f7";
+/// The versions whose promises are kept, oldest first, and their commits. Only this table pairs the two: the
+/// programs of all three print "0.1.0" for `--version`.
+pub const ALL: [(&str, &str); 3] = [
+    ("0.1.0", "40552f7"),
+    ("0.2.0", "8f49519"),
+    // A state of the main branch between 0.2.0 and 0.3.0.
+    ("0.3.0-dev.1", "a5ac24b"),
+];
 
 /// What runs on nodes.
 pub const DAEMONS: [&str; 3] = ["cluster-manager", "cluster-worker", "cluster-shim"];
 
-/// The folder with the programs of a release; `None`, and a word on stderr, where they are missing.
-pub fn programs(release: &str) -> Option<PathBuf> {
+/// The commit of a version in [`ALL`].
+pub fn commit(version: &str) -> &'static str {
+    let found = ALL.iter().find(|(known, _)| *known == version);
+    found.unwrap_or_else(|| panic!("version {version} is not in `released::ALL`")).1
+}
+
+/// The folder with the programs of a version; `None`, and a note on stderr, if they are missing.
+pub fn programs(version: &str) -> Option<PathBuf> {
+    let commit = commit(version);
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let place = std::env::var_os("CLUSTER_RELEASED")
         .map_or_else(|| root.join("../shared/released"), PathBuf::from);
-    let place = place.join(release);
+    let place = place.join(commit);
     if place.join("clusterctl").exists() {
         return Some(place);
     }
     let packed = place.join("programs.tar.xz");
     if !packed.is_file() {
         eprintln!(
-            "SKIPPED: there are no programs of release {release} at {}; CLUSTER_RELEASED names another folder",
+            "SKIPPED: there are no programs of release {version} at {}; CLUSTER_RELEASED names another folder",
             packed.display()
         );
         return None;
     }
     let bin = install::bin_dir();
-    let folder = bin.parent().expect("the target folder").join("released").join(release);
+    let folder = bin.parent().expect("the target folder").join("released").join(commit);
     if !folder.is_dir() {
         let partial = folder.with_extension("partial");
         let _ = fs::remove_dir_all(&partial);

@@ -8,9 +8,10 @@ const WORD: &str = "SKIPPED: ";
 /// The end of the test's name, and what is missing in a fresh clone.
 const ACCEPTED: &[(&str, &str)] = &[
     (
-        "a_cluster_of_the_first_release_is_upgraded_under_load",
-        "the first release's programs, 19 MB, are not in the repository",
+        "a_cluster_of_0_1_0_is_upgraded_under_load",
+        "the programs of 0.1.0, 19 MB, are not in the repository",
     ),
+    ("a_cluster_of_0_2_0_is_upgraded_under_load", "nor are those of 0.2.0"),
     (
         "files_of_others_mean_what_they_mean_to_compose",
         "other people's Compose files are not in the repository: not all may be published",
