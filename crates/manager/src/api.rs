@@ -4,6 +4,7 @@
 
 pub mod ca;
 pub mod control;
+pub mod dispatcher;
 pub mod peer;
 
 /// Largest request a manager reads. A service spec is far smaller; a report batch is bounded.

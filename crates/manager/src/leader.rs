@@ -8,18 +8,17 @@ mod certificates;
 mod liveness;
 mod networks;
 mod planning;
-mod tell;
+mod report_live_nodes;
 mod transfers;
 mod withdrawn;
 
 use std::time::{Duration, Instant};
 
 use cluster_daemon::{Backoff, Scope};
+use cluster_raft::Leadership;
 
 use crate::context::Context;
-use crate::dispatch::contact;
 use crate::managers::replace;
-use cluster_raft::Leadership;
 
 /// How long workers may take to find a manager that begins anew: twice their longest back-off and
 /// some handshakes, on a busy machine.
@@ -32,7 +31,10 @@ const QUICK_ELECTION: Duration = Duration::from_secs(1);
 pub async fn run(context: Context, scope: Scope, mut recovered: bool) {
     scope.spawn_restarting("contact", backoff(), {
         let context = context.clone();
-        move || contact::run(context.clone())
+        move || {
+            let Context { raft, dispatch, wellbeing, .. } = context.clone();
+            async move { dispatch.contact.run(&raft, &dispatch.sessions, &wellbeing).await }
+        }
     });
     let mut leadership = context.raft.leadership();
     let mut present: Option<(Leadership, Scope)> = None;
@@ -53,7 +55,7 @@ pub async fn run(context: Context, scope: Scope, mut recovered: bool) {
                 recovered = false;
             }
             let leads = now.this_node_leads_and_caught_up.then(Instant::now);
-            context.dispatch.wellbeing.leads(leads);
+            context.wellbeing.leads(leads);
             if let Some(role) = begin(&context, &scope, &now, since) {
                 present = Some((now, role));
                 leaderless = None;
@@ -120,9 +122,9 @@ fn begin(
     }
     tracing::info!(term, leader = %leader, "following");
     let role = scope.child("follower");
-    role.spawn_restarting("tell", backoff(), {
+    role.spawn_restarting("report live nodes", backoff(), {
         let context = context.clone();
-        move || tell::run(context.clone(), address.clone())
+        move || report_live_nodes::run(context.clone(), address.clone())
     });
     Some(role)
 }

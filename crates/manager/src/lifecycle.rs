@@ -20,6 +20,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use cluster_daemon::{Backoff, DataDirLock, OnError, Scope, shutdown, systemd};
 use cluster_identity::{ChannelOptions, TlsClient, TlsIdentity, connect_lazy};
+use cluster_raft::{RaftConfig, RaftNode};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -32,8 +33,8 @@ use crate::credentials::certificates;
 use crate::credentials::keys::KeyStore;
 use crate::dispatch::{Dispatch, reports, router};
 use crate::managers::{address, handover, schedule, standing};
+use crate::peers::Peers;
 use crate::{leader, server};
-use cluster_raft::{RaftConfig, RaftNode};
 
 pub use crate::managers::standing::Removed;
 
@@ -158,13 +159,17 @@ impl Manager {
         }
         // Now the log is there, and nobody was answered yet.
         marks::LOG_BEGUN.set(&cli.data_dir).context("cannot mark the data folder")?;
-        let (dispatch, report_queue) = Dispatch::new();
+        let (clock, peers) = (ClusterClock::start(), Peers::new(&raft, &identity));
+        let (dispatch, report_queue) = Dispatch::new(&raft, &clock, &peers);
         let context = Context {
             node_id: raft.id(),
             raft,
-            clock: ClusterClock::start(),
+            clock,
             identity,
+            peers,
             dispatch,
+            wellbeing: Arc::default(),
+            computations: Arc::default(),
             background: host.background(),
         };
         if let Some(recovery) = recovery {
@@ -185,18 +190,8 @@ impl Manager {
             }
         });
         scope.spawn("clock", OnError::Shutdown, context.clock.clone().follow_date());
-        scope.spawn("reports", OnError::Shutdown, {
-            let context = context.clone();
-            async move {
-                reports::run(context, report_queue).await;
-            }
-        });
-        scope.spawn("router", OnError::Shutdown, {
-            let context = context.clone();
-            async move {
-                router::run(context).await;
-            }
-        });
+        scope.spawn("reports", OnError::Shutdown, reports::run(context.raft.clone(), report_queue));
+        scope.spawn("router", OnError::Shutdown, router::run(context.dispatch.clone()));
         let closing = CancellationToken::new();
         // Not before it can answer: reading a large state takes seconds, for which workers would wait
         // here instead of asking another manager.

@@ -1,11 +1,17 @@
 //! Finding objects by what users type: a full id, an exact name, or a unique id prefix.
 
-use cluster_model::{Manager, Node, NodeId, Service, State, Task};
+use cluster_model::{Cluster, Manager, Node, NodeId, Service, State, Task};
 use cluster_wire::{Code, Failure};
 
 /// Shortest id prefix that is looked up. Whoever removes `db` twice must not hit a service whose id
 /// happens to begin so: six characters are 29 bits.
 const PREFIX_MIN: usize = 6;
+
+pub fn cluster(state: &State) -> Result<&Cluster, Failure> {
+    state
+        .cluster()
+        .ok_or_else(|| Failure::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"))
+}
 
 pub fn service<'a>(state: &'a State, text: &str) -> Result<&'a Service, Failure> {
     if let Some(found) = service_in_full(state, text) {

@@ -38,9 +38,9 @@ use crate::access::users::Users;
 use crate::api::REQUEST_BYTES_MAX;
 use crate::api::ca::CaService;
 use crate::api::control::ControlService;
+use crate::api::dispatcher::DispatcherService;
 use crate::api::peer::PeerService;
 use crate::context::Context;
-use crate::dispatch::publish::DispatcherService;
 use crate::lifecycle::host::Host;
 
 /// For requests under way, after which their connections are cut.
@@ -234,7 +234,7 @@ fn serve(
     stop: CancellationToken,
 ) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
     let incoming = ReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
-    let control = ControlServer::new(ControlService::new(context.clone()))
+    let control = ControlServer::new(ControlService { context: context.clone() })
         .max_decoding_message_size(REQUEST_BYTES_MAX);
     let dispatcher = DispatcherServer::new(DispatcherService { context: context.clone() })
         .max_decoding_message_size(REQUEST_BYTES_MAX);

@@ -16,8 +16,10 @@ use tonic::{Request, Response, Status};
 use crate::access::users::revoked;
 use crate::access::{node_of, peer_of};
 use crate::api::control::users::renew_user;
-use crate::context::{Context, mint};
+use crate::context::Context;
 use crate::credentials::certificates::sign;
+use crate::ids::mint;
+use crate::lookup;
 
 /// How far a joiner's clock may be off: certificates are backdated an hour, so more would make a
 /// fresh one look not yet valid.
@@ -38,7 +40,7 @@ impl CaRpc for CaService {
             request.extensions().get::<cluster_identity::PeerInfo>().map(|info| info.addr);
         let request = request.into_inner();
         let name = request.name.clone();
-        let response = self.admit(request).await.inspect_err(|failure| {
+        let response = join(&self.context, request).await.inspect_err(|failure| {
             tracing::warn!(?address, name, reason = %failure, "refused a joining machine");
         })?;
         tracing::info!(
@@ -56,7 +58,7 @@ impl CaRpc for CaService {
     ) -> Result<Response<RenewResponse>, Status> {
         let peer = peer_of(&request)?;
         let view = self.context.read(false).await?;
-        let cluster = cluster_of(&view.state)?;
+        let cluster = lookup::cluster(&view.state)?;
         let id = peer.node_id.parse::<NodeId>().ok();
         let member = match peer.role {
             Role::Worker => id.is_some_and(|id| view.state.node(id).is_some()),
@@ -85,7 +87,7 @@ impl CaRpc for CaService {
         &self,
         request: Request<RecoverRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        let answer = self.take_back(request.into_inner()).await.inspect_err(|failure| {
+        let answer = recover(&self.context, request.into_inner()).await.inspect_err(|failure| {
             tracing::warn!(reason = %failure, "refused a node whose certificate expired");
         })?;
         Ok(Response::new(answer))
@@ -98,7 +100,7 @@ impl CaRpc for CaService {
         let peer = peer_of(&request)?;
         let node = node_of(&request)?;
         let view = self.context.read(false).await?;
-        let cluster = cluster_of(&view.state)?;
+        let cluster = lookup::cluster(&view.state)?;
         let done = Ok(Response::new(ConfirmTrustResponse {}));
         let Some(rotation) = view.state.rotation() else { return done };
         if !peer.is_issued_by(&cluster.ca_certificate) {
@@ -125,91 +127,79 @@ impl CaRpc for CaService {
     }
 }
 
-impl CaService {
-    /// A fresh certificate for one that expired, whose key signed the request.
-    async fn take_back(&self, request: RecoverRequest) -> Result<RenewResponse, Failure> {
-        let view = self.context.read(false).await?;
-        let state = &view.state;
-        let cluster = cluster_of(state)?;
-        let message = [RECOVER_PURPOSE, &request.csr_der].concat();
-        let trusted = state.trusted_cas();
-        let leaf = Leaf::verify(&request.certificate, &trusted, &message, &request.signature)
-            .map_err(|error| Failure::new(Code::NoCertificate, chain(&error)))?;
-        let subject = leaf.subject;
-        let id = subject.node_id.parse::<NodeId>().ok();
-        let member = subject.role == Role::Worker
-            && subject.cluster_id == cluster.id.to_string()
-            && id.is_some_and(|id| state.node(id).is_some() && !state.is_revoked(id));
-        if !member {
-            let message = format!("worker `{}` is not in the cluster", subject.node_id);
-            return Err(Failure::new(Code::Removed, message));
-        }
-        let late_s = now_unix().saturating_sub(leaf.not_after);
-        if late_s > RECOVER_WITHIN_S {
-            let message = format!(
-                "the certificate of node `{}` expired {} days ago, more than {}",
-                subject.node_id,
-                late_s / 86_400,
-                RECOVER_WITHIN_S / 86_400
-            );
-            return Err(Failure::new(Code::TooLate, message));
-        }
-        let chain = sign(state, &request.csr_der, &subject)?;
-        tracing::info!(
-            node_id = subject.node_id,
-            late_s,
-            "took back a node whose certificate expired"
+/// A fresh certificate for one that expired, whose key signed the request.
+async fn recover(context: &Context, request: RecoverRequest) -> Result<RenewResponse, Failure> {
+    let view = context.read(false).await?;
+    let state = &view.state;
+    let cluster = lookup::cluster(state)?;
+    let message = [RECOVER_PURPOSE, &request.csr_der].concat();
+    let trusted = state.trusted_cas();
+    let leaf = Leaf::verify(&request.certificate, &trusted, &message, &request.signature)
+        .map_err(|error| Failure::new(Code::NoCertificate, chain(&error)))?;
+    let subject = leaf.subject;
+    let id = subject.node_id.parse::<NodeId>().ok();
+    let member = subject.role == Role::Worker
+        && subject.cluster_id == cluster.id.to_string()
+        && id.is_some_and(|id| state.node(id).is_some() && !state.is_revoked(id));
+    if !member {
+        let message = format!("worker `{}` is not in the cluster", subject.node_id);
+        return Err(Failure::new(Code::Removed, message));
+    }
+    let late_s = now_unix().saturating_sub(leaf.not_after);
+    if late_s > RECOVER_WITHIN_S {
+        let message = format!(
+            "the certificate of node `{}` expired {} days ago, more than {}",
+            subject.node_id,
+            late_s / 86_400,
+            RECOVER_WITHIN_S / 86_400
         );
-        Ok(RenewResponse { chain, ca: trusted })
+        return Err(Failure::new(Code::TooLate, message));
     }
-
-    async fn admit(&self, request: JoinRequest) -> Result<JoinResponse, Failure> {
-        validate::name("name", &request.name)?;
-        let role: Role =
-            request.role.parse().ok().filter(|role| *role != Role::Admin).ok_or_else(|| {
-                Failure::new(Code::InvalidField, "field `role`: use worker or manager")
-            })?;
-        let view = self.context.read(false).await?;
-        let cluster = cluster_of(&view.state)?;
-        check_token(cluster, role, &request.token)?;
-        check_clock(request.now_ms, view.state.cert_validity_s())?;
-        let ca_key = SecretPem::new(cluster.ca_key.expose());
-        let asked = NodeId(id_of_joiner(&ca_key, &request.name, &request.csr_der));
-        // Who was removed and asks again is a new node. A manager is registered later, by `JoinGroup`.
-        let is_new = role == Role::Manager || view.state.is_revoked(asked);
-        let node_id = if is_new { NodeId(mint()) } else { asked };
-        let subject =
-            Subject { role, node_id: node_id.to_string(), cluster_id: cluster.id.to_string() };
-        let chain = sign(&view.state, &request.csr_der, &subject)?;
-        if role == Role::Worker {
-            let at_ms = self.context.clock.now_ms();
-            let name = request.name;
-            let register = Command::RegisterNode { id: node_id, name: name.clone(), at_ms };
-            if let Err(failure) = self.context.propose(register).await {
-                // An earlier call of the same joiner did it, whose answer was lost.
-                let known = self.context.raft.view().state.node(node_id).cloned();
-                if known.is_none_or(|node| node.name != name) {
-                    return Err(failure);
-                }
-            }
-        } else if cluster.managers.values().any(|manager| manager.name == request.name) {
-            let message = format!("manager name `{}` is already taken", request.name);
-            return Err(Failure::new(Code::NameTaken, message));
-        }
-        Ok(JoinResponse {
-            node_id: node_id.to_string(),
-            cluster_id: cluster.id.to_string(),
-            chain,
-            ca: view.state.trusted_cas(),
-            managers: cluster.managers.values().map(|manager| manager.address.clone()).collect(),
-        })
-    }
+    let chain = sign(state, &request.csr_der, &subject)?;
+    tracing::info!(node_id = subject.node_id, late_s, "took back a node whose certificate expired");
+    Ok(RenewResponse { chain, ca: trusted })
 }
 
-fn cluster_of(state: &cluster_model::State) -> Result<&Cluster, Failure> {
-    state
-        .cluster()
-        .ok_or_else(|| Failure::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"))
+async fn join(context: &Context, request: JoinRequest) -> Result<JoinResponse, Failure> {
+    validate::name("name", &request.name)?;
+    let role: Role =
+        request.role.parse().ok().filter(|role| *role != Role::Admin).ok_or_else(|| {
+            Failure::new(Code::InvalidField, "field `role`: use worker or manager")
+        })?;
+    let view = context.read(false).await?;
+    let cluster = lookup::cluster(&view.state)?;
+    check_token(cluster, role, &request.token)?;
+    check_clock(request.now_ms, view.state.cert_validity_s())?;
+    let ca_key = SecretPem::new(cluster.ca_key.expose());
+    let asked = NodeId(id_of_joiner(&ca_key, &request.name, &request.csr_der));
+    // Who was removed and asks again is a new node. A manager is registered later, by `JoinGroup`.
+    let is_new = role == Role::Manager || view.state.is_revoked(asked);
+    let node_id = if is_new { NodeId(mint()) } else { asked };
+    let subject =
+        Subject { role, node_id: node_id.to_string(), cluster_id: cluster.id.to_string() };
+    let chain = sign(&view.state, &request.csr_der, &subject)?;
+    if role == Role::Worker {
+        let at_ms = context.clock.now_ms();
+        let name = request.name;
+        let register = Command::RegisterNode { id: node_id, name: name.clone(), at_ms };
+        if let Err(failure) = context.propose(register).await {
+            // An earlier call of the same joiner did it, whose answer was lost.
+            let known = context.raft.view().state.node(node_id).cloned();
+            if known.is_none_or(|node| node.name != name) {
+                return Err(failure);
+            }
+        }
+    } else if cluster.managers.values().any(|manager| manager.name == request.name) {
+        let message = format!("manager name `{}` is already taken", request.name);
+        return Err(Failure::new(Code::NameTaken, message));
+    }
+    Ok(JoinResponse {
+        node_id: node_id.to_string(),
+        cluster_id: cluster.id.to_string(),
+        chain,
+        ca: view.state.trusted_cas(),
+        managers: cluster.managers.values().map(|manager| manager.address.clone()).collect(),
+    })
 }
 
 /// Accepts the whole token or its secret part. What is wrong with a wrong one is said only as far

@@ -18,8 +18,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::node_of;
 use crate::context::Context;
-use crate::dispatch::logs::{QUEUE, Wanted, collect, outgoing};
-use crate::dispatch::{archives, exec, images};
+use crate::dispatch::logs::{QUEUE, Wanted, outgoing};
+use crate::dispatch::{archives, exec};
 use crate::managers::admission::{self, Newcomer};
 use crate::managers::{change, survey};
 
@@ -69,8 +69,8 @@ impl Peer for PeerService {
             text => Wanted::Task(text.parse().map_err(unknown)?),
         };
         let (lines, gathered) = mpsc::channel(QUEUE);
-        let (calls, context) = (&self.context.dispatch.calls, self.context.clone());
-        calls.spawn("collect lines", OnError::Log, collect(context, wanted, request, lines));
+        let (calls, logs) = (&self.context.dispatch.calls, self.context.dispatch.logs.clone());
+        calls.spawn("collect lines", OnError::Log, logs.collect(wanted, request, lines));
         Ok(Response::new(Box::pin(outgoing(calls, gathered))))
     }
 
@@ -84,7 +84,7 @@ impl Peer for PeerService {
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
         let patience = Duration::from_millis(patience_ms);
         let request = request.unwrap_or_default();
-        let answers = images::ask_here(&self.context, &nodes, &request, patience).await;
+        let answers = self.context.dispatch.images.ask_here(&nodes, &request, patience).await;
         Ok(Response::new(pb::AskImagesResponse { answers }))
     }
 
@@ -93,7 +93,7 @@ impl Peer for PeerService {
         request: Request<FetchArchiveRequest>,
     ) -> Result<Response<Self::FetchArchiveStream>, Status> {
         let id = request.into_inner().archive_id;
-        Ok(Response::new(archives::open_here(&self.context, &id)?))
+        Ok(Response::new(self.context.dispatch.archives.open_here(&id)?))
     }
 
     async fn exec(
@@ -108,7 +108,7 @@ impl Peer for PeerService {
         let state = self.context.raft.view().state;
         let gone = || Failure::new(Code::Stopping, "the task's worker has no session here");
         let node = state.task(task).and_then(|task| state.node(task.node?)).ok_or_else(gone)?;
-        let line = exec::open_here(&self.context, node.id, &node.name, start).await?;
+        let line = self.context.dispatch.execs.open_here(node.id, &node.name, start).await?;
         let (out, receiver) = mpsc::channel(exec::QUEUE);
         self.context.dispatch.calls.spawn("pass a program on", OnError::Log, async move {
             exec::relay(user, line, out).await;
@@ -185,7 +185,7 @@ async fn listen(
     sender: mpsc::Sender<Result<pb::Heard, Status>>,
 ) {
     let mut leadership = context.raft.leadership();
-    let mut withdrawn = context.dispatch.withdrawn.subscribe();
+    let mut withdrawn = context.dispatch.endpoints.watch_withdrawn();
     let mut owed = true;
     let mut telling = Telling::begin(&context, caller);
     loop {
@@ -204,7 +204,7 @@ async fn listen(
                     context.dispatch.hearing.told(caller, &heard.nodes);
                     telling.told();
                     if let Some(manager) = heard.manager {
-                        context.dispatch.wellbeing.told(caller, manager);
+                        context.wellbeing.told(caller, manager);
                     }
                     owed = true;
                 }

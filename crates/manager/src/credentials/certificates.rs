@@ -18,13 +18,13 @@ use cluster_identity::{
     UnlockKey, now_unix, renew_at,
 };
 use cluster_model::{CaPhase, Command, Secure, State};
+use cluster_raft::View;
 use cluster_wire::{Code, Failure};
 use tokio::time::Instant;
 
 use crate::context::Context;
 use crate::credentials::ADMIN_CONTEXT;
 use crate::credentials::keys::KeyStore;
-use cluster_raft::View;
 
 /// The date is looked at so often: a machine that was suspended notices, and one that signed for itself under
 /// a wrong date, which nobody talks to until then.

@@ -11,14 +11,15 @@ use std::sync::{Arc, Mutex};
 
 use cluster_daemon::lock;
 use cluster_pb::dispatcher::v1 as pb;
+use cluster_raft::RaftNode;
 use cluster_wire::{Code, Failure};
 use futures::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::Dispatch;
-use crate::context::{Context, mint};
+use crate::ids::mint;
+use crate::peers::Peers;
 
 /// Bytes of one part.
 const CHUNK: usize = 256 * 1024;
@@ -29,20 +30,24 @@ const ARCHIVES_MAX: usize = 4;
 
 pub type Parts = Pin<Box<dyn Stream<Item = Result<pb::ArchivePart, Status>> + Send>>;
 
-#[derive(Default)]
+/// By the id of the archive.
+type Files = Arc<Mutex<HashMap<String, Arc<File>>>>;
+
 pub struct Archives {
-    kept: Mutex<HashMap<String, Arc<File>>>,
+    raft: RaftNode,
+    peers: Peers,
+    kept: Files,
 }
 
 /// An archive that is here. It goes when this is dropped.
 pub struct Kept {
     pub id: String,
-    dispatch: Arc<Dispatch>,
+    among: Files,
 }
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        lock(&self.dispatch.archives.kept).remove(&self.id);
+        lock(&self.among).remove(&self.id);
     }
 }
 
@@ -73,59 +78,63 @@ impl Incoming {
             Failure::new(Code::Internal, text)
         })
     }
+}
 
-    /// Lets workers fetch it.
-    pub fn keep(self, context: &Context) -> Result<Kept, Failure> {
+impl Archives {
+    pub fn new(raft: &RaftNode, peers: &Peers) -> Self {
+        Self { raft: raft.clone(), peers: peers.clone(), kept: Files::default() }
+    }
+
+    /// Lets workers fetch an archive.
+    pub fn keep(&self, archive: Incoming) -> Result<Kept, Failure> {
         let id = format!("{:016x}{:016x}", mint(), mint());
-        let mut kept = lock(&context.dispatch.archives.kept);
+        let mut kept = lock(&self.kept);
         if kept.len() >= ARCHIVES_MAX {
             let text = "this manager is handing out other archives; try again shortly";
             return Err(Failure::new(Code::Busy, text));
         }
-        kept.insert(id.clone(), Arc::new(self.file));
-        Ok(Kept { id, dispatch: context.dispatch.clone() })
+        kept.insert(id.clone(), Arc::new(archive.file));
+        Ok(Kept { id, among: self.kept.clone() })
     }
-}
 
-/// Reads an archive that this manager keeps.
-pub fn open_here(context: &Context, id: &str) -> Result<Parts, Failure> {
-    let file = lock(&context.dispatch.archives.kept).get(id).cloned();
-    let file = file.ok_or_else(|| Failure::not_found("archive", id))?;
-    let (out, parts) = mpsc::channel(QUEUE);
-    tokio::task::spawn_blocking(move || {
-        let mut at = 0;
-        loop {
-            let mut chunk = vec![0; CHUNK];
-            let part = file.read_at(&mut chunk, at).map(|read| {
-                chunk.truncate(read);
-                pb::ArchivePart { chunk, last: read == 0 }
-            });
-            let part = part.map_err(|error| Status::internal(format!("reading it: {error}")));
-            at += part.as_ref().map_or(0, |part| part.chunk.len() as u64);
-            let over = !matches!(&part, Ok(part) if !part.last);
-            if out.blocking_send(part).is_err() || over {
-                return;
+    /// Reads an archive that this manager keeps.
+    pub fn open_here(&self, id: &str) -> Result<Parts, Failure> {
+        let file = lock(&self.kept).get(id).cloned();
+        let file = file.ok_or_else(|| Failure::not_found("archive", id))?;
+        let (out, parts) = mpsc::channel(QUEUE);
+        tokio::task::spawn_blocking(move || {
+            let mut at = 0;
+            loop {
+                let mut chunk = vec![0; CHUNK];
+                let part = file.read_at(&mut chunk, at).map(|read| {
+                    chunk.truncate(read);
+                    pb::ArchivePart { chunk, last: read == 0 }
+                });
+                let part = part.map_err(|error| Status::internal(format!("reading it: {error}")));
+                at += part.as_ref().map_or(0, |part| part.chunk.len() as u64);
+                let over = !matches!(&part, Ok(part) if !part.last);
+                if out.blocking_send(part).is_err() || over {
+                    return;
+                }
+            }
+        });
+        Ok(Box::pin(ReceiverStream::new(parts)))
+    }
+
+    /// Reads an archive that this or another manager keeps.
+    pub async fn open_anywhere(&self, id: &str) -> Result<Parts, Failure> {
+        let here = self.open_here(id);
+        if here.is_ok() {
+            return here;
+        }
+        let state = self.raft.view().state;
+        for manager in self.peers.others(&state) {
+            let mut peer = self.peers.dedicated(&manager.address)?;
+            let request = pb::FetchArchiveRequest { archive_id: id.to_owned() };
+            if let Ok(parts) = peer.fetch_archive(request).await {
+                return Ok(parts.into_inner().boxed());
             }
         }
-    });
-    Ok(Box::pin(ReceiverStream::new(parts)))
-}
-
-/// Reads an archive that this or another manager keeps.
-pub async fn open_anywhere(context: &Context, id: &str) -> Result<Parts, Failure> {
-    let here = open_here(context, id);
-    if here.is_ok() {
-        return here;
+        here
     }
-    let state = context.raft.view().state;
-    let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
-    for (_, manager) in managers.filter(|(other, _)| **other != context.node_id) {
-        let channel = context.manager_channel(&manager.address)?;
-        let mut peer = cluster_pb::peer::v1::peer_client::PeerClient::new(channel);
-        let request = pb::FetchArchiveRequest { archive_id: id.to_owned() };
-        if let Ok(parts) = peer.fetch_archive(request).await {
-            return Ok(parts.into_inner().boxed());
-        }
-    }
-    here
 }

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
 use cluster_identity::LogGate;
+use cluster_raft::RaftNode;
 use tokio::sync::watch;
 
-use crate::context::Context;
+use super::table::SessionTable;
+use crate::wellbeing::Wellbeing;
 
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
 /// Sessions that are ended in one look, or an eighth of all where that is more. All managers may have lost
@@ -21,6 +23,7 @@ const SENT_AWAY_PART: usize = 8;
 /// A look that is so late means that this process stood still: answers of the leader may wait to be
 /// read.
 const STALL: Duration = Duration::from_secs(1);
+const CUT_OFF: &str = "this manager has lost contact with the leader";
 
 pub struct Contact {
     /// When this manager last led with a majority, or had an answer of the leader.
@@ -47,49 +50,50 @@ impl Contact {
     pub fn resumed(&self) -> Option<Instant> {
         *lock(&self.resumed)
     }
-}
 
-/// Ends sessions that were of no use for two thirds of a lease. A worker that finds no better
-/// manager may come back, and is then kept as long again: without any leader the workers go round
-/// slowly, and are where they can be heard when there is one.
-pub async fn run(context: Context) -> anyhow::Result<()> {
-    let contact = &context.dispatch.contact;
-    let mut looked = Instant::now();
-    let mut told = LogGate::default();
-    loop {
-        let busy = context.dispatch.wellbeing.next_turn(Instant::now() + LOOK_PERIOD);
-        if let Some(suppressed) = busy.then(|| told.pass(Instant::now())).flatten() {
-            tracing::warn!(
-                suppressed,
-                "this manager cannot keep up; no node is blamed for what may wait to be read"
-            );
-        }
-        tokio::time::sleep(LOOK_PERIOD).await;
-        let now = Instant::now();
-        if now.saturating_duration_since(looked) > STALL {
-            tracing::warn!("this manager stood still");
-            *lock(&contact.resumed) = Some(now);
-        }
-        looked = now;
-        let state = context.raft.view().state;
-        let Some(cluster) = state.cluster().filter(|cluster| cluster.managers.len() > 1) else {
-            continue;
-        };
-        let patience = Duration::from_millis(cluster.lease_ms / 3 * 2);
-        let Some(before) = Instant::now().checked_sub(patience) else { continue };
-        let last = Some(*contact.last.borrow());
-        if last.max(contact.resumed()) < Some(before) {
-            let sessions = &context.dispatch.sessions;
-            let max = SENT_AWAY.max(sessions.count().div_ceil(SENT_AWAY_PART));
-            let ended = sessions.close_opened_before(before, CUT_OFF, max);
-            if ended > 0 {
+    /// Ends sessions that were of no use for two thirds of a lease. A worker that finds no better
+    /// manager may come back, and is then kept as long again: without any leader the workers go round
+    /// slowly, and are where they can be heard when there is one.
+    pub async fn run(
+        &self,
+        raft: &RaftNode,
+        sessions: &SessionTable,
+        wellbeing: &Wellbeing,
+    ) -> anyhow::Result<()> {
+        let mut looked = Instant::now();
+        let mut told = LogGate::default();
+        loop {
+            let busy = wellbeing.next_turn(Instant::now() + LOOK_PERIOD);
+            if let Some(suppressed) = busy.then(|| told.pass(Instant::now())).flatten() {
                 tracing::warn!(
-                    sessions = ended,
-                    "no contact with a leader: workers are sent to other managers"
+                    suppressed,
+                    "this manager cannot keep up; no node is blamed for what may wait to be read"
                 );
+            }
+            tokio::time::sleep(LOOK_PERIOD).await;
+            let now = Instant::now();
+            if now.saturating_duration_since(looked) > STALL {
+                tracing::warn!("this manager stood still");
+                *lock(&self.resumed) = Some(now);
+            }
+            looked = now;
+            let state = raft.view().state;
+            let Some(cluster) = state.cluster().filter(|cluster| cluster.managers.len() > 1) else {
+                continue;
+            };
+            let patience = Duration::from_millis(cluster.lease_ms / 3 * 2);
+            let Some(before) = Instant::now().checked_sub(patience) else { continue };
+            let last = Some(*self.last.borrow());
+            if last.max(self.resumed()) < Some(before) {
+                let max = SENT_AWAY.max(sessions.count().div_ceil(SENT_AWAY_PART));
+                let ended = sessions.close_opened_before(before, CUT_OFF, max);
+                if ended > 0 {
+                    tracing::warn!(
+                        sessions = ended,
+                        "no contact with a leader: workers are sent to other managers"
+                    );
+                }
             }
         }
     }
 }
-
-const CUT_OFF: &str = "this manager has lost contact with the leader";

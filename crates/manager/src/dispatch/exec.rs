@@ -11,13 +11,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::lock;
-use cluster_model::{NodeId, Task, TaskId};
+use cluster_model::{NodeId, Task};
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::exec_request::Item as Said;
 use cluster_pb::control::v1::exec_response::Item as Heard;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
-use cluster_pb::peer::v1::peer_client::PeerClient;
+use cluster_raft::RaftNode;
 use cluster_wire::error::code_of;
 use cluster_wire::{Code, Failure};
 use futures::stream::{BoxStream, FuturesUnordered};
@@ -26,7 +26,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::context::{Context, mint};
+use super::table::SessionTable;
+use crate::ids;
+use crate::peers::Peers;
 
 /// Messages waiting on each way.
 pub const QUEUE: usize = 4;
@@ -37,16 +39,13 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(4);
 /// What another manager gets beside that.
 const PEER_MARGIN: Duration = Duration::from_secs(2);
 
-pub struct ExecDesk {
+pub struct ExecRequests {
+    raft: RaftNode,
+    peers: Peers,
+    sessions: Arc<SessionTable>,
     /// Offers that workers have not answered yet.
     waiting: Mutex<HashMap<String, (NodeId, oneshot::Sender<ProgramLine>)>>,
     room: Arc<Semaphore>,
-}
-
-impl Default for ExecDesk {
-    fn default() -> Self {
-        Self { waiting: Mutex::default(), room: Arc::new(Semaphore::new(PROGRAMS_MAX)) }
-    }
 }
 
 /// The way to a worker that stands by. Dropping it ends the program.
@@ -55,7 +54,17 @@ pub struct ProgramLine {
     pub heard: BoxStream<'static, Result<control::ExecResponse, Status>>,
 }
 
-impl ExecDesk {
+impl ExecRequests {
+    pub fn new(raft: &RaftNode, peers: &Peers, sessions: &Arc<SessionTable>) -> Self {
+        Self {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            sessions: sessions.clone(),
+            waiting: Mutex::default(),
+            room: Arc::new(Semaphore::new(PROGRAMS_MAX)),
+        }
+    }
+
     /// A place among the programs under way.
     pub fn place(&self) -> Result<OwnedSemaphorePermit, Failure> {
         let full = |_| {
@@ -87,6 +96,103 @@ impl ExecDesk {
         user.send(ProgramLine { say, heard: heard.boxed() }).map_err(|_| unknown())?;
         Ok(receiver)
     }
+
+    /// Finds the worker of a task, wherever its session is, and tells it what to run.
+    pub async fn open(
+        &self,
+        task: &Task,
+        start: control::ExecStart,
+    ) -> Result<ProgramLine, Failure> {
+        let state = self.raft.view().state;
+        let node = task.node.ok_or_else(|| Failure::new(Code::NotNow, "the task is on no node"))?;
+        let name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
+        let start = control::ExecStart { target: task.id.to_string(), ..start };
+        match self.open_here(node, &name, start.clone()).await {
+            Err(failure) if failure.code == Code::Stopping => {}
+            opened => return opened,
+        }
+        let mut asked: FuturesUnordered<_> = self
+            .peers
+            .others(&state)
+            .map(|manager| {
+                let asking = self.ask_manager(&manager.address, start.clone());
+                asking.map(|answer| (manager.name.as_str(), answer))
+            })
+            .collect();
+        let mut silent = Vec::new();
+        while let Some((manager, answer)) = asked.next().await {
+            match answer {
+                Ok(line) => return Ok(line),
+                Err(None) => {}
+                Err(Some(failure)) if failure.code == Code::NotFound => {
+                    silent.push(format!("manager {manager} is of an older release"));
+                }
+                Err(Some(failure)) if failure.code == Code::NoLeader => {
+                    silent.push(format!("manager {manager} did not answer"));
+                }
+                Err(Some(failure)) => return Err(failure),
+            }
+        }
+        silent.insert(0, format!("worker {name} is in touch with no manager that could ask it"));
+        Err(Failure::new(Code::NotNow, silent.join("; ")))
+    }
+
+    /// As [`Self::open`], for a worker whose session is here; E0303 for another.
+    pub async fn open_here(
+        &self,
+        node: NodeId,
+        name: &str,
+        start: control::ExecStart,
+    ) -> Result<ProgramLine, Failure> {
+        let gone = || Failure::new(Code::Stopping, format!("worker {name} has no session here"));
+        let mailbox = self.sessions.get(node).ok_or_else(gone)?;
+        if !mailbox.knows.exec {
+            let message =
+                format!("worker {name} is of an older release, which runs no programs for users");
+            return Err(Failure::new(Code::OlderWorker, message));
+        }
+        let id = ids::request_id();
+        let (user, line) = oneshot::channel();
+        let waiting = &self.waiting;
+        lock(waiting).insert(id.clone(), (node, user));
+        let offer = pb::ExecOffer { request_id: id.clone(), task_id: start.target.clone() };
+        let opened = match mailbox.requests.try_send(Out::ExecOffer(offer)) {
+            Ok(()) => tokio::time::timeout(OPEN_TIMEOUT, line).await.ok().and_then(Result::ok),
+            Err(_) => None,
+        };
+        lock(waiting).remove(&id);
+        let silent = || match mailbox.requests.is_closed() {
+            true => gone(),
+            false => Failure::new(Code::NotNow, format!("worker {name} did not answer in time")),
+        };
+        let line = opened.ok_or_else(silent)?;
+        // There is room for it; a worker that left meanwhile is noticed by whoever listens.
+        let _ = line.say.try_send(control::ExecRequest { item: Some(Said::Start(start)) });
+        Ok(line)
+    }
+
+    /// Asks another manager; no failure when the worker has its session elsewhere.
+    async fn ask_manager(
+        &self,
+        address: &str,
+        start: control::ExecStart,
+    ) -> Result<ProgramLine, Option<Failure>> {
+        let silent = || Some(Failure::new(Code::NoLeader, "it did not answer"));
+        let mut peer = self.peers.dedicated(address).map_err(Some)?;
+        let (say, receiver) = mpsc::channel(QUEUE);
+        // Empty until now.
+        let _ = say.try_send(control::ExecRequest { item: Some(Said::Start(start)) });
+        let asking = peer.exec(ReceiverStream::new(receiver));
+        let answered = tokio::time::timeout(OPEN_TIMEOUT + PEER_MARGIN, asking).await;
+        match answered.map_err(|_| silent())? {
+            Ok(response) => Ok(ProgramLine { say, heard: response.into_inner().boxed() }),
+            Err(status) => Err(match code_of(&status) {
+                Some(Code::Stopping) => None,
+                Some(code) => Some(Failure::new(code, status.message())),
+                None => silent(),
+            }),
+        }
+    }
 }
 
 /// What a user says first.
@@ -97,104 +203,6 @@ pub async fn first(
         Ok(Some(control::ExecRequest { item: Some(Said::Start(start)) })) => Ok(start),
         Ok(_) => Err(Failure::new(Code::InvalidField, "the first message must be `start`")),
         Err(status) => Err(Failure::new(Code::Internal, status.message())),
-    }
-}
-
-/// Finds the worker of a task, wherever its session is, and tells it what to run.
-pub async fn open(
-    context: &Context,
-    task: &Task,
-    start: control::ExecStart,
-) -> Result<ProgramLine, Failure> {
-    let state = context.raft.view().state;
-    let node = task.node.ok_or_else(|| Failure::new(Code::NotNow, "the task is on no node"))?;
-    let name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
-    let start = control::ExecStart { target: task.id.to_string(), ..start };
-    match open_here(context, node, &name, start.clone()).await {
-        Err(failure) if failure.code == Code::Stopping => {}
-        opened => return opened,
-    }
-    let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
-    let others = managers.filter(|(id, _)| **id != context.node_id);
-    let mut asked: FuturesUnordered<_> = others
-        .map(|(_, manager)| {
-            let asking = ask_manager(context, &manager.address, start.clone());
-            asking.map(|answer| (manager.name.as_str(), answer))
-        })
-        .collect();
-    let mut silent = Vec::new();
-    while let Some((manager, answer)) = asked.next().await {
-        match answer {
-            Ok(line) => return Ok(line),
-            Err(None) => {}
-            Err(Some(failure)) if failure.code == Code::NotFound => {
-                silent.push(format!("manager {manager} is of an older release"));
-            }
-            Err(Some(failure)) if failure.code == Code::NoLeader => {
-                silent.push(format!("manager {manager} did not answer"));
-            }
-            Err(Some(failure)) => return Err(failure),
-        }
-    }
-    silent.insert(0, format!("worker {name} is in touch with no manager that could ask it"));
-    Err(Failure::new(Code::NotNow, silent.join("; ")))
-}
-
-/// As [`open`], for a worker whose session is here; E0303 for another.
-pub async fn open_here(
-    context: &Context,
-    node: NodeId,
-    name: &str,
-    start: control::ExecStart,
-) -> Result<ProgramLine, Failure> {
-    let gone = || Failure::new(Code::Stopping, format!("worker {name} has no session here"));
-    let mailbox = context.dispatch.sessions.get(node).ok_or_else(gone)?;
-    if !mailbox.knows.exec {
-        let message =
-            format!("worker {name} is of an older release, which runs no programs for users");
-        return Err(Failure::new(Code::OlderWorker, message));
-    }
-    let id = format!("{}{}", TaskId(mint()), TaskId(mint()));
-    let (user, line) = oneshot::channel();
-    let waiting = &context.dispatch.execs.waiting;
-    lock(waiting).insert(id.clone(), (node, user));
-    let offer = pb::ExecOffer { request_id: id.clone(), task_id: start.target.clone() };
-    let opened = match mailbox.requests.try_send(Out::ExecOffer(offer)) {
-        Ok(()) => tokio::time::timeout(OPEN_TIMEOUT, line).await.ok().and_then(Result::ok),
-        Err(_) => None,
-    };
-    lock(waiting).remove(&id);
-    let silent = || match mailbox.requests.is_closed() {
-        true => gone(),
-        false => Failure::new(Code::NotNow, format!("worker {name} did not answer in time")),
-    };
-    let line = opened.ok_or_else(silent)?;
-    // There is room for it; a worker that left meanwhile is noticed by whoever listens.
-    let _ = line.say.try_send(control::ExecRequest { item: Some(Said::Start(start)) });
-    Ok(line)
-}
-
-/// Asks another manager; no failure when the worker has its session elsewhere.
-async fn ask_manager(
-    context: &Context,
-    address: &str,
-    start: control::ExecStart,
-) -> Result<ProgramLine, Option<Failure>> {
-    let silent = || Some(Failure::new(Code::NoLeader, "it did not answer"));
-    let channel = context.manager_channel(address).map_err(Some)?;
-    let (say, receiver) = mpsc::channel(QUEUE);
-    // Empty until now.
-    let _ = say.try_send(control::ExecRequest { item: Some(Said::Start(start)) });
-    let mut peer = PeerClient::new(channel);
-    let asking = peer.exec(ReceiverStream::new(receiver));
-    let answered = tokio::time::timeout(OPEN_TIMEOUT + PEER_MARGIN, asking).await;
-    match answered.map_err(|_| silent())? {
-        Ok(response) => Ok(ProgramLine { say, heard: response.into_inner().boxed() }),
-        Err(status) => Err(match code_of(&status) {
-            Some(Code::Stopping) => None,
-            Some(code) => Some(Failure::new(code, status.message())),
-            None => silent(),
-        }),
     }
 }
 

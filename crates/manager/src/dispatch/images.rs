@@ -4,24 +4,27 @@
 //! manager are asked through that one. Bounded: requests at once, and how long each may take.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::lock;
 use cluster_model::registry::{self, Credentials};
 use cluster_model::spec::ContainerSpec;
-use cluster_model::{Desired, NodeId, NodeState, State, Task, TaskId};
+use cluster_model::{Desired, NodeId, NodeState, State, Task};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use cluster_pb::peer::v1::{AskImagesRequest, ImageAnswer};
+use cluster_raft::RaftNode;
 use cluster_wire::{Code, Failure};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 
-use crate::context::{Context, mint};
+use super::table::SessionTable;
+use crate::ids::{self, mint};
+use crate::peers::Peers;
 
 /// Requests under way on one manager.
 const REQUESTS_MAX: usize = 10_000;
@@ -30,13 +33,24 @@ const DOWN_CHECK: Duration = Duration::from_secs(1);
 /// What another manager gets beside the workers' time.
 const PEER_MARGIN: Duration = Duration::from_secs(2);
 
-/// Requests that workers have not answered yet.
-#[derive(Default)]
-pub struct ImageDesk {
+pub struct ImageRequests {
+    raft: RaftNode,
+    peers: Peers,
+    sessions: Arc<SessionTable>,
+    /// Requests that workers have not answered yet.
     waiting: Mutex<HashMap<String, (NodeId, oneshot::Sender<pb::ImageReply>)>>,
 }
 
-impl ImageDesk {
+impl ImageRequests {
+    pub fn new(raft: &RaftNode, peers: &Peers, sessions: &Arc<SessionTable>) -> Self {
+        Self {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            sessions: sessions.clone(),
+            waiting: Mutex::default(),
+        }
+    }
+
     pub fn answered(&self, node: NodeId, reply: pb::ImageReply) {
         let mut waiting = lock(&self.waiting);
         if waiting.get(&reply.request_id).is_some_and(|(asked, _)| *asked == node)
@@ -46,124 +60,124 @@ impl ImageDesk {
             let _ = asker.send(reply);
         }
     }
-}
 
-/// Asks one worker whose session is here.
-pub async fn ask(
-    context: &Context,
-    node: NodeId,
-    request: &pb::ImageRequest,
-    patience: Duration,
-) -> Result<pb::ImageReply, Failure> {
-    let gone = || Failure::new(Code::Stopping, "the worker has no session here");
-    let mailbox = context.dispatch.sessions.get(node).ok_or_else(gone)?;
-    let id = format!("{}{}", TaskId(mint()), TaskId(mint()));
-    let (asker, answer) = oneshot::channel();
-    {
-        let mut waiting = lock(&context.dispatch.images.waiting);
-        if waiting.len() >= REQUESTS_MAX {
-            return Err(Failure::new(Code::Busy, "too many questions about images; try again"));
-        }
-        waiting.insert(id.clone(), (node, asker));
-    }
-    let request = pb::ImageRequest { request_id: id.clone(), ..request.clone() };
-    let sent = mailbox.requests.try_send(Out::ImageRequest(request));
-    let answered = match sent {
-        Ok(()) => tokio::select! {
-            answered = tokio::time::timeout(patience, answer) => Some(answered),
-            () = goes_down(context, node) => None,
-        },
-        Err(_) => return Err(gone()),
-    };
-    lock(&context.dispatch.images.waiting).remove(&id);
-    let answered = answered.ok_or_else(|| Failure::new(Code::Stopping, "the node is down"))?;
-    match answered {
-        Ok(Ok(reply)) => Ok(reply),
-        Ok(Err(_)) => Err(gone()),
-        Err(_) => Err(Failure::new(Code::Stopping, "the worker did not answer in time")),
-    }
-}
-
-/// A worker that only comes back in another session still answers.
-async fn goes_down(context: &Context, node: NodeId) {
-    let is_down = || {
-        let state = context.raft.view().state;
-        state.node(node).is_none_or(|node| node.state == NodeState::Down)
-    };
-    while !is_down() {
-        tokio::time::sleep(DOWN_CHECK).await;
-    }
-}
-
-/// Asks the workers among these nodes whose sessions are here, or any one if none is named.
-pub async fn ask_here(
-    context: &Context,
-    nodes: &[NodeId],
-    request: &pb::ImageRequest,
-    patience: Duration,
-) -> Vec<ImageAnswer> {
-    let mut able = context.dispatch.sessions.with_images();
-    match nodes {
-        [] => {
-            let any = usize::try_from(mint() % 1024).unwrap_or_default();
-            able = able.get(any % able.len().max(1)).copied().into_iter().collect();
-        }
-        _ => able.retain(|node| nodes.contains(node)),
-    }
-    let asked = able.into_iter().map(|node| async move {
-        let reply = ask(context, node, request, patience).await.ok()?;
-        Some(ImageAnswer { node_id: node.to_string(), reply: Some(reply) })
-    });
-    join_all(asked).await.into_iter().flatten().collect()
-}
-
-/// As [`ask_here`], through all managers at once. With no node named, the first answer of any
-/// worker. Ends with the last answer that can come, so that a dead manager keeps nobody waiting.
-pub async fn ask_everywhere(
-    context: &Context,
-    nodes: &[NodeId],
-    request: &pb::ImageRequest,
-    patience: Duration,
-) -> Vec<ImageAnswer> {
-    let wanted = nodes.len().max(1);
-    let mut answers = ask_here(context, nodes, request, patience).await;
-    let state = context.raft.view().state;
-    let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
-    let mut asked: FuturesUnordered<_> = managers
-        .filter(|(id, _)| **id != context.node_id)
-        .map(|(_, manager)| ask_manager(context, &manager.address, nodes, request, patience))
-        .collect();
-    while answers.len() < wanted
-        && let Some(more) = asked.next().await
-    {
-        answers.extend(more);
-    }
-    answers
-}
-
-/// A manager that cannot be reached has no workers either. Whose answer is lost for another reason is told.
-async fn ask_manager(
-    context: &Context,
-    address: &str,
-    nodes: &[NodeId],
-    request: &pb::ImageRequest,
-    patience: Duration,
-) -> Vec<ImageAnswer> {
-    let Ok(mut peer) = context.peer(address) else { return Vec::new() };
-    let request = AskImagesRequest {
-        request: Some(request.clone()),
-        node_ids: nodes.iter().map(ToString::to_string).collect(),
-        patience_ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX),
-    };
-    match tokio::time::timeout(patience + PEER_MARGIN, peer.ask_images(request)).await {
-        Ok(Ok(response)) => response.into_inner().answers,
-        Ok(Err(status)) => {
-            if status.code() != tonic::Code::Unavailable {
-                tracing::warn!(address, error = %status, "what workers say of their images is lost");
+    /// Asks one worker whose session is here.
+    async fn ask(
+        &self,
+        node: NodeId,
+        request: &pb::ImageRequest,
+        patience: Duration,
+    ) -> Result<pb::ImageReply, Failure> {
+        let gone = || Failure::new(Code::Stopping, "the worker has no session here");
+        let mailbox = self.sessions.get(node).ok_or_else(gone)?;
+        let id = ids::request_id();
+        let (asker, answer) = oneshot::channel();
+        {
+            let mut waiting = lock(&self.waiting);
+            if waiting.len() >= REQUESTS_MAX {
+                return Err(Failure::new(Code::Busy, "too many questions about images; try again"));
             }
-            Vec::new()
+            waiting.insert(id.clone(), (node, asker));
         }
-        Err(_) => Vec::new(),
+        let request = pb::ImageRequest { request_id: id.clone(), ..request.clone() };
+        let sent = mailbox.requests.try_send(Out::ImageRequest(request));
+        let answered = match sent {
+            Ok(()) => tokio::select! {
+                answered = tokio::time::timeout(patience, answer) => Some(answered),
+                () = self.goes_down(node) => None,
+            },
+            Err(_) => return Err(gone()),
+        };
+        lock(&self.waiting).remove(&id);
+        let answered = answered.ok_or_else(|| Failure::new(Code::Stopping, "the node is down"))?;
+        match answered {
+            Ok(Ok(reply)) => Ok(reply),
+            Ok(Err(_)) => Err(gone()),
+            Err(_) => Err(Failure::new(Code::Stopping, "the worker did not answer in time")),
+        }
+    }
+
+    /// A worker that only comes back in another session still answers.
+    async fn goes_down(&self, node: NodeId) {
+        let is_down = || {
+            let state = self.raft.view().state;
+            state.node(node).is_none_or(|node| node.state == NodeState::Down)
+        };
+        while !is_down() {
+            tokio::time::sleep(DOWN_CHECK).await;
+        }
+    }
+
+    /// Asks the workers among these nodes whose sessions are here, or any one if none is named.
+    pub async fn ask_here(
+        &self,
+        nodes: &[NodeId],
+        request: &pb::ImageRequest,
+        patience: Duration,
+    ) -> Vec<ImageAnswer> {
+        let mut able = self.sessions.with_images();
+        match nodes {
+            [] => {
+                let any = usize::try_from(mint() % 1024).unwrap_or_default();
+                able = able.get(any % able.len().max(1)).copied().into_iter().collect();
+            }
+            _ => able.retain(|node| nodes.contains(node)),
+        }
+        let asked = able.into_iter().map(|node| async move {
+            let reply = self.ask(node, request, patience).await.ok()?;
+            Some(ImageAnswer { node_id: node.to_string(), reply: Some(reply) })
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// As [`Self::ask_here`], through all managers at once. With no node named, the first answer of any
+    /// worker. Ends with the last answer that can come, so that a dead manager keeps nobody waiting.
+    pub async fn ask_everywhere(
+        &self,
+        nodes: &[NodeId],
+        request: &pb::ImageRequest,
+        patience: Duration,
+    ) -> Vec<ImageAnswer> {
+        let wanted = nodes.len().max(1);
+        let mut answers = self.ask_here(nodes, request, patience).await;
+        let state = self.raft.view().state;
+        let mut asked: FuturesUnordered<_> = self
+            .peers
+            .others(&state)
+            .map(|manager| self.ask_manager(&manager.address, nodes, request, patience))
+            .collect();
+        while answers.len() < wanted
+            && let Some(more) = asked.next().await
+        {
+            answers.extend(more);
+        }
+        answers
+    }
+
+    /// A manager that cannot be reached has no workers either. Whose answer is lost for another reason is told.
+    async fn ask_manager(
+        &self,
+        address: &str,
+        nodes: &[NodeId],
+        request: &pb::ImageRequest,
+        patience: Duration,
+    ) -> Vec<ImageAnswer> {
+        let Ok(mut peer) = self.peers.shared(address) else { return Vec::new() };
+        let request = AskImagesRequest {
+            request: Some(request.clone()),
+            node_ids: nodes.iter().map(ToString::to_string).collect(),
+            patience_ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX),
+        };
+        match tokio::time::timeout(patience + PEER_MARGIN, peer.ask_images(request)).await {
+            Ok(Ok(response)) => response.into_inner().answers,
+            Ok(Err(status)) => {
+                if status.code() != tonic::Code::Unavailable {
+                    tracing::warn!(address, error = %status, "what workers say of their images is lost");
+                }
+                Vec::new()
+            }
+            Err(_) => Vec::new(),
+        }
     }
 }
 

@@ -9,7 +9,7 @@
 //! reader knows which these are.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::{OnError, Scope, lock};
@@ -18,13 +18,15 @@ use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_raft::RaftNode;
 use cluster_wire::{Code, Failure};
 use futures::{Stream, StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::context::{Context, mint};
+use super::table::SessionTable;
+use crate::ids;
 
 /// Lines waiting for a slow reader; the workers wait with them.
 pub const QUEUE: usize = 1024;
@@ -54,8 +56,10 @@ pub fn outgoing(calls: &Scope, lines: mpsc::Receiver<Line>) -> impl Stream<Item 
     ReceiverStream::new(lines).chain(end.filter_map(std::future::ready))
 }
 
-#[derive(Default)]
-pub struct LogHub {
+pub struct LogRequests {
+    raft: RaftNode,
+    sessions: Arc<SessionTable>,
+    calls: Arc<Scope>,
     requests: Mutex<HashMap<String, Pending>>,
 }
 
@@ -76,7 +80,157 @@ struct Source {
     slot: u32,
 }
 
-impl LogHub {
+impl LogRequests {
+    pub fn new(raft: &RaftNode, sessions: &Arc<SessionTable>, calls: &Arc<Scope>) -> Self {
+        Self {
+            raft: raft.clone(),
+            sessions: sessions.clone(),
+            calls: calls.clone(),
+            requests: Mutex::default(),
+        }
+    }
+
+    /// Asks the workers whose sessions are here for the lines of the wanted tasks, and, when following,
+    /// of tasks that come later, until a worker comes here from elsewhere. Returns when all was asked, or when
+    /// the reader has gone.
+    pub async fn collect(
+        self: Arc<Self>,
+        wanted: Wanted,
+        request: control::LogsRequest,
+        lines: Sender,
+    ) {
+        let mut feed = self.raft.feed();
+        let mut opened = self.sessions.watch_opened();
+        let mut range = Range::of(&request);
+        let mut asked = Asked::default();
+        loop {
+            let state = self.raft.view().state;
+            if let Some(node) = self.ask(&state, wanted, &range, &mut asked, &lines) {
+                return interrupt(&lines, format!("worker {node} is here again")).await;
+            }
+            if !request.follow || wanted.is_over(&state) {
+                return;
+            }
+            // Tasks that come from now on are wanted from their first line.
+            range.tail = None;
+            tokio::select! {
+                changed = feed.changed() => if changed.is_err() { return },
+                changed = opened.changed() => if changed.is_err() { return },
+                () = lines.closed() => return,
+            }
+        }
+    }
+
+    /// Returns when nothing new will come.
+    pub async fn over(&self, wanted: Wanted) {
+        let mut feed = self.raft.feed();
+        // Without a feed this manager ends.
+        while !wanted.is_over(&self.raft.view().state) && feed.changed().await.is_ok() {}
+    }
+
+    /// The name of a worker that came from elsewhere, if one did.
+    fn ask(
+        self: &Arc<Self>,
+        state: &State,
+        wanted: Wanted,
+        range: &Range,
+        asked: &mut Asked,
+        lines: &Sender,
+    ) -> Option<String> {
+        let mut by_node: HashMap<NodeId, Vec<&Task>> = HashMap::new();
+        for task in wanted.tasks(state) {
+            let Some(node) = task.node else { continue };
+            by_node.entry(node).or_default().push(task);
+        }
+        let mut sessions = HashMap::new();
+        for (node, tasks) in by_node {
+            let mailbox = self.sessions.get(node);
+            let session = mailbox.as_ref().map(|mailbox| mailbox.session);
+            if tasks.iter().any(|task| asked.has_moved(task, session)) {
+                return Some(state.node(node).map(|node| node.name.clone()).unwrap_or_default());
+            }
+            if let Some(mailbox) = mailbox {
+                let is_new = |task: &&Task| !asked.sessions.contains_key(&task.id);
+                for (tasks, request) in range.split(tasks.iter().copied().filter(is_new).collect())
+                {
+                    if !tasks.is_empty() {
+                        self.ask_worker(state, node, &mailbox.requests, &tasks, request, lines);
+                    }
+                }
+            }
+            // Of a worker that is away we remember whom we asked before: it may come back unchanged.
+            let known = |task: &Task| asked.sessions.get(&task.id).copied().flatten();
+            sessions.extend(tasks.iter().map(|task| (task.id, session.or_else(|| known(task)))));
+        }
+        *asked = Asked { sessions };
+        None
+    }
+
+    fn ask_worker(
+        self: &Arc<Self>,
+        state: &State,
+        node: NodeId,
+        worker: &mpsc::Sender<Out>,
+        tasks: &[&Task],
+        request: pb::LogRequest,
+        lines: &Sender,
+    ) {
+        let node_name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
+        let id = ids::request_id();
+        let message = pb::LogRequest {
+            request_id: id.clone(),
+            task_ids: tasks.iter().map(|task| task.id.to_string()).collect(),
+            ..request
+        };
+        let follow = message.follow;
+        let sources = tasks.iter().map(|task| (task.id.to_string(), source(state, task))).collect();
+        let (opened, open) = oneshot::channel();
+        let pending = Pending {
+            node,
+            node_name: node_name.clone(),
+            sources,
+            lines: lines.clone(),
+            follow,
+            opened,
+        };
+        let sent =
+            self.register(id.clone(), pending) && worker.try_send(Out::LogRequest(message)).is_ok();
+        let worker = Silent { node, node_name, was_down: is_down(state, node) };
+        let waiting = self.clone().give_up(id, worker, lines.clone(), sent.then_some(open));
+        self.calls.spawn("log request", OnError::Log, waiting);
+    }
+
+    /// Ends a request that a worker does not answer, or that could not be put to it, and says so.
+    async fn give_up(
+        self: Arc<Self>,
+        id: String,
+        worker: Silent,
+        lines: Sender,
+        open: Option<oneshot::Receiver<()>>,
+    ) {
+        let Silent { node, node_name, was_down } = worker;
+        if let Some(open) = open {
+            let goes_down = async {
+                let mut feed = self.raft.feed();
+                // Without a feed this manager ends.
+                while !is_down(&self.raft.view().state, node) && feed.changed().await.is_ok() {}
+            };
+            tokio::select! {
+                // The worker has opened its stream.
+                _ = open => return,
+                () = lines.closed() => {}
+                () = goes_down, if !was_down => {}
+                () = tokio::time::sleep(if was_down { DOWN_TIMEOUT } else { OPEN_TIMEOUT }) => {}
+            }
+        }
+        self.take(&id);
+        if !was_down {
+            let text = format!("worker {node_name} did not answer: its lines are missing");
+            // The reader may have gone.
+            let _ = lines.send(notice(text)).await;
+        }
+    }
+
     fn register(&self, id: String, pending: Pending) -> bool {
         let mut requests = lock(&self.requests);
         let room = requests.len() < REQUESTS_MAX;
@@ -193,44 +347,6 @@ impl Wanted {
     }
 }
 
-/// Asks the workers whose sessions are here for the lines of the wanted tasks, and, when following,
-/// of tasks that come later, until a worker comes here from elsewhere. Returns when all was asked, or when
-/// the reader has gone.
-pub async fn collect(
-    context: Context,
-    wanted: Wanted,
-    request: control::LogsRequest,
-    lines: Sender,
-) {
-    let mut feed = context.raft.feed();
-    let mut opened = context.dispatch.sessions.watch_opened();
-    let mut range = Range::of(&request);
-    let mut asked = Asked::default();
-    loop {
-        let state = context.raft.view().state;
-        if let Some(node) = ask(&context, &state, wanted, &range, &mut asked, &lines) {
-            return interrupt(&lines, format!("worker {node} is here again")).await;
-        }
-        if !request.follow || wanted.is_over(&state) {
-            return;
-        }
-        // Tasks that come from now on are wanted from their first line.
-        range.tail = None;
-        tokio::select! {
-            changed = feed.changed() => if changed.is_err() { return },
-            changed = opened.changed() => if changed.is_err() { return },
-            () = lines.closed() => return,
-        }
-    }
-}
-
-/// Returns when nothing new will come.
-pub async fn over(context: &Context, wanted: Wanted) {
-    let mut feed = context.raft.feed();
-    // Without a feed this manager ends.
-    while !wanted.is_over(&context.raft.view().state) && feed.changed().await.is_ok() {}
-}
-
 /// Which lines are wanted.
 struct Range {
     follow: bool,
@@ -282,78 +398,6 @@ impl Asked {
     }
 }
 
-/// The name of a worker that came from elsewhere, if one did.
-fn ask(
-    context: &Context,
-    state: &State,
-    wanted: Wanted,
-    range: &Range,
-    asked: &mut Asked,
-    lines: &Sender,
-) -> Option<String> {
-    let mut by_node: HashMap<NodeId, Vec<&Task>> = HashMap::new();
-    for task in wanted.tasks(state) {
-        let Some(node) = task.node else { continue };
-        by_node.entry(node).or_default().push(task);
-    }
-    let mut sessions = HashMap::new();
-    for (node, tasks) in by_node {
-        let mailbox = context.dispatch.sessions.get(node);
-        let session = mailbox.as_ref().map(|mailbox| mailbox.session);
-        if tasks.iter().any(|task| asked.has_moved(task, session)) {
-            return Some(state.node(node).map(|node| node.name.clone()).unwrap_or_default());
-        }
-        if let Some(mailbox) = mailbox {
-            let is_new = |task: &&Task| !asked.sessions.contains_key(&task.id);
-            for (tasks, request) in range.split(tasks.iter().copied().filter(is_new).collect()) {
-                if !tasks.is_empty() {
-                    ask_worker(context, state, node, &mailbox.requests, &tasks, request, lines);
-                }
-            }
-        }
-        // Of a worker that is away we remember whom we asked before: it may come back unchanged.
-        let known = |task: &Task| asked.sessions.get(&task.id).copied().flatten();
-        sessions.extend(tasks.iter().map(|task| (task.id, session.or_else(|| known(task)))));
-    }
-    *asked = Asked { sessions };
-    None
-}
-
-fn ask_worker(
-    context: &Context,
-    state: &State,
-    node: NodeId,
-    worker: &mpsc::Sender<Out>,
-    tasks: &[&Task],
-    request: pb::LogRequest,
-    lines: &Sender,
-) {
-    let node_name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
-    let id = format!("{}{}", TaskId(mint()), TaskId(mint()));
-    let message = pb::LogRequest {
-        request_id: id.clone(),
-        task_ids: tasks.iter().map(|task| task.id.to_string()).collect(),
-        ..request
-    };
-    let follow = message.follow;
-    let sources = tasks.iter().map(|task| (task.id.to_string(), source(state, task))).collect();
-    let (opened, open) = oneshot::channel();
-    let pending = Pending {
-        node,
-        node_name: node_name.clone(),
-        sources,
-        lines: lines.clone(),
-        follow,
-        opened,
-    };
-    let hub = &context.dispatch.logs;
-    let sent =
-        hub.register(id.clone(), pending) && worker.try_send(Out::LogRequest(message)).is_ok();
-    let worker = Silent { node, node_name, was_down: is_down(state, node) };
-    let waiting = give_up(context.clone(), id, worker, lines.clone(), sent.then_some(open));
-    context.dispatch.calls.spawn("log request", OnError::Log, waiting);
-}
-
 fn source(state: &State, task: &Task) -> Source {
     let service_name =
         state.service(task.service).map(|service| service.spec.name.clone()).unwrap_or_default();
@@ -370,35 +414,4 @@ struct Silent {
 
 fn is_down(state: &State, node: NodeId) -> bool {
     state.node(node).is_none_or(|node| node.state != NodeState::Ready)
-}
-
-/// Ends a request that a worker does not answer, or that could not be put to it, and says so.
-async fn give_up(
-    context: Context,
-    id: String,
-    worker: Silent,
-    lines: Sender,
-    open: Option<oneshot::Receiver<()>>,
-) {
-    let Silent { node, node_name, was_down } = worker;
-    if let Some(open) = open {
-        let goes_down = async {
-            let mut feed = context.raft.feed();
-            // Without a feed this manager ends.
-            while !is_down(&context.raft.view().state, node) && feed.changed().await.is_ok() {}
-        };
-        tokio::select! {
-            // The worker has opened its stream.
-            _ = open => return,
-            () = lines.closed() => {}
-            () = goes_down, if !was_down => {}
-            () = tokio::time::sleep(if was_down { DOWN_TIMEOUT } else { OPEN_TIMEOUT }) => {}
-        }
-    }
-    context.dispatch.logs.take(&id);
-    if !was_down {
-        let text = format!("worker {node_name} did not answer: its lines are missing");
-        // The reader may have gone.
-        let _ = lines.send(notice(text)).await;
-    }
 }

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_model::{Command, NodeId, StatusReport};
+use cluster_raft::RaftNode;
 use cluster_wire::{Code, Failure};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::context::Context;
+use crate::store;
 
 /// Batches of sessions that may wait.
 pub const QUEUE: usize = 1024;
@@ -40,18 +41,18 @@ impl Batch {
 
 /// Has a worker's reports recorded together with those of others.
 pub async fn record(
-    context: &Context,
+    queue: &mpsc::Sender<Batch>,
     node: NodeId,
     reports: Vec<StatusReport>,
 ) -> Result<(), Failure> {
     let (done, recorded) = oneshot::channel();
     let stopping = |_| Failure::new(Code::Stopping, "this manager is stopping");
-    context.dispatch.reports.send(Batch { node, reports, done }).await.map_err(stopping)?;
+    queue.send(Batch { node, reports, done }).await.map_err(stopping)?;
     let lost = |_| Failure::new(Code::NoLeader, "reports could not be recorded");
     recorded.await.map_err(lost)
 }
 
-pub async fn run(context: Context, mut queue: mpsc::Receiver<Batch>) {
+pub async fn run(raft: RaftNode, mut queue: mpsc::Receiver<Batch>) {
     while let Some(first) = queue.recv().await {
         let mut text = first.text();
         let mut waiting = vec![first.done];
@@ -64,7 +65,7 @@ pub async fn run(context: Context, mut queue: mpsc::Receiver<Batch>) {
             waiting.push(batch.done);
         }
         let count = reports.len();
-        match propose(&context, reports).await {
+        match propose(&raft, reports).await {
             Ok(index) => {
                 tracing::debug!(count, index, "recorded reports");
                 for done in waiting {
@@ -78,11 +79,11 @@ pub async fn run(context: Context, mut queue: mpsc::Receiver<Batch>) {
     }
 }
 
-async fn propose(context: &Context, reports: Vec<(NodeId, StatusReport)>) -> Result<u64, Failure> {
+async fn propose(raft: &RaftNode, reports: Vec<(NodeId, StatusReport)>) -> Result<u64, Failure> {
     let command = Command::RecordStatus { reports };
     let mut attempt = 1;
     loop {
-        let failure = match context.propose(command.clone()).await {
+        let failure = match store::propose(raft, command.clone()).await {
             Ok((index, _)) => return Ok(index),
             Err(failure) => failure,
         };

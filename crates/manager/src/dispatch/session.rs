@@ -16,12 +16,14 @@ mod older;
 mod outbound;
 mod receipts;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_model::understanding::Encryption;
 use cluster_model::{Node, NodeDescription, NodeId, State, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::worker_message::Item as In;
+use cluster_raft::RaftNode;
 use cluster_wire::{Code, Failure, object};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -29,8 +31,10 @@ use tonic::{Status, Streaming};
 
 use self::inbound::Inbound;
 use self::outbound::Outbound;
+use super::Dispatch;
 use super::table::{Knows, SessionTable};
-use crate::context::{Context, mint};
+use crate::ids::mint;
+use crate::store;
 
 /// Messages waiting for a slow worker before the session waits for it.
 pub const QUEUE: usize = 64;
@@ -71,14 +75,14 @@ impl Who {
 
 /// Runs a session to its end.
 pub async fn run(
-    context: Context,
+    dispatch: Arc<Dispatch>,
     node: NodeId,
     mut inbound: Streaming<pb::WorkerMessage>,
     out: Sender,
 ) {
     // What is needed once is not carried along for as long as the session lasts.
     let result = match Box::pin(hello(&mut inbound)).await {
-        Ok(hello) => serve(&context, node, hello, inbound, out.clone()).await,
+        Ok(hello) => serve(&dispatch, node, hello, inbound, out.clone()).await,
         Err(failure) => Err(failure),
     };
     if let Err(failure) = result {
@@ -142,7 +146,7 @@ async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Fail
 }
 
 async fn serve(
-    context: &Context,
+    dispatch: &Arc<Dispatch>,
     node: NodeId,
     hello: Hello,
     messages: Streaming<pb::WorkerMessage>,
@@ -155,19 +159,19 @@ async fn serve(
         has_router: description.mtu().is_some(),
     };
     let session = mint();
-    let (mailbox, requests) = context.dispatch.sessions.open(node, session, knows);
-    let _open = Open { table: &context.dispatch.sessions, node, session };
-    let endpoints = context.dispatch.endpoints.subscribe();
+    let (mailbox, requests) = dispatch.sessions.open(node, session, knows);
+    let _open = Open { table: &dispatch.sessions, node, session };
+    let endpoints = dispatch.endpoints.subscribe();
     // Heard at once where it is known, and what its balancers follow it says itself.
-    if who.standing(&context.raft.view().state).is_ok() {
-        context.dispatch.hearing.acknowledged(node, 0);
+    if who.standing(&dispatch.raft.view().state).is_ok() {
+        dispatch.hearing.acknowledged(node, 0);
     }
-    Box::pin(catch_up(context, who)).await?;
-    context.dispatch.hearing.acknowledged(node, 0);
+    Box::pin(catch_up(&dispatch.raft, who)).await?;
+    dispatch.hearing.acknowledged(node, 0);
     tracing::info!(node_id = %node, session_id = %TaskId(session), boot = who.boot, "session opened");
     let (reported, recorded) = watch::channel(0);
-    let inbound = Inbound::new(context, who, description, reported, out.clone());
-    let outbound = Outbound::new(context, who, mailbox.clone(), out, abilities);
+    let inbound = Inbound::new(dispatch, who, description, reported, out.clone());
+    let outbound = Outbound::new(dispatch, who, mailbox.clone(), out, abilities);
     tokio::select! {
         ended = inbound.run(messages) => ended,
         ended = outbound.run(held, endpoints, recorded, requests) => ended,
@@ -177,8 +181,8 @@ async fn serve(
 
 /// Waits until the state here is at least what any manager has sent this worker before, as far as a
 /// leader can be asked. The worker may also have joined through another manager just now.
-async fn catch_up(context: &Context, who: Who) -> Result<(), Failure> {
-    let asked = match timeout(CATCH_UP, context.read(false)).await {
+async fn catch_up(raft: &RaftNode, who: Who) -> Result<(), Failure> {
+    let asked = match timeout(CATCH_UP, store::read(raft, false)).await {
         Ok(asked) => asked,
         Err(_) => Err(Failure::new(Code::NoLeader, "no leader answered in time")),
     };
@@ -186,9 +190,9 @@ async fn catch_up(context: &Context, who: Who) -> Result<(), Failure> {
         Ok(view) => view,
         // Not to know a node says nothing while this manager may be behind; and a worker that is
         // told that it was removed ends its containers.
-        Err(failure) => Some(context.raft.view())
-            .filter(|view| view.state.node(who.node).is_some())
-            .ok_or(failure)?,
+        Err(failure) => {
+            Some(raft.view()).filter(|view| view.state.node(who.node).is_some()).ok_or(failure)?
+        }
     };
     who.standing(&view.state)?;
     Ok(())

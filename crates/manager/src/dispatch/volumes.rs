@@ -10,10 +10,11 @@ use cluster_model::{Command, NodeId, State, Task};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_planner::transfers;
-use cluster_wire::Failure;
+use cluster_raft::RaftNode;
 
-use crate::context::Context;
-use crate::dispatch::images::{ask_everywhere, with_digest};
+use super::images::{ImageRequests, with_digest};
+use crate::clock::ClusterClock;
+use crate::store;
 
 /// Who lists volumes waits for the slowest node.
 const MEASURING: Duration = Duration::from_secs(2);
@@ -71,7 +72,7 @@ fn receive(state: &State, node: NodeId) -> Vec<pb::ReceivePart> {
 }
 
 /// What the data takes on its nodes, as far as they answer soon.
-pub async fn measure(context: &Context, state: &State) -> Measured {
+pub async fn measure(workers: &ImageRequests, state: &State) -> Measured {
     let volumes = state.volumes();
     let kept = volumes.flat_map(|(name, volume)| {
         let there =
@@ -88,7 +89,7 @@ pub async fn measure(context: &Context, state: &State) -> Measured {
     let ask = Some(Ask::Measure(pb::MeasureParts { parts }));
     let request = pb::ImageRequest { ask, ..pb::ImageRequest::default() };
     let homes: Vec<NodeId> = homes.into_iter().collect();
-    let answers = ask_everywhere(context, &homes, &request, MEASURING).await;
+    let answers = workers.ask_everywhere(&homes, &request, MEASURING).await;
     let parts = answers.into_iter().filter_map(|answer| answer.reply).flat_map(|reply| reply.parts);
     let measured = parts.filter_map(|part| {
         let copy = part.copy.as_ref()?;
@@ -141,10 +142,10 @@ fn copy(copy: &PartCopy) -> pb::PartCopy {
 }
 
 /// Writes down what a worker did. It says so again until that shows in its work.
-pub async fn record(context: &Context, node: NodeId, report: pb::VolumeReport) {
+pub async fn record(raft: &RaftNode, clock: &ClusterClock, node: NodeId, report: pb::VolumeReport) {
     let copied = {
         // Kept no longer than that: it keeps alive what changes after it.
-        let state = context.raft.view().state;
+        let state = raft.view().state;
         let copied = report.copied.into_iter().map(|copied| {
             let pb::CopiedPart { ticket, last, error } = copied;
             let error = Some(error).filter(|error| !error.is_empty());
@@ -156,10 +157,9 @@ pub async fn record(context: &Context, node: NodeId, report: pb::VolumeReport) {
         let pb::PartCopy { volume, volume_id, part, epoch } = copy;
         Some(PartCopy { volume, volume_id, part: part.parse().ok()?, epoch })
     });
-    let (discarded, at_ms) = (discarded.collect(), context.clock.now_ms());
+    let (discarded, at_ms) = (discarded.collect(), clock.now_ms());
     let command = Command::RecordVolumes { node, copied, discarded, at_ms };
-    let recorded: Result<_, Failure> = context.propose(command).await;
-    if let Err(failure) = recorded {
+    if let Err(failure) = store::propose(raft, command).await {
         tracing::debug!(node_id = %node, reason = %failure, "what was done for volumes is told again");
     }
 }

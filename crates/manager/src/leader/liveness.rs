@@ -43,7 +43,7 @@ pub async fn run(context: Context, since: Instant) -> anyhow::Result<()> {
         }
         let grace = lease * LEASES_OF_GRACE;
         let again = context.dispatch.contact.resumed().map(|resumed| resumed + grace);
-        let busy = context.dispatch.wellbeing.in_doubt_until(grace);
+        let busy = context.wellbeing.in_doubt_until(grace);
         let last_heard = |node: NodeId| {
             let heard = leases.last_heard(node, hearing.last_heard(node));
             let excused = hearing.excused_until(node).and_then(|until| until.checked_sub(lease));

@@ -6,7 +6,8 @@ use std::time::Duration;
 use cluster_model::network::{DEFAULT, NetworkSpec, Range};
 use cluster_model::{Command, NetworkId, State};
 
-use crate::context::{Context, mint};
+use crate::context::Context;
+use crate::ids::mint;
 
 /// How often it is tried while managers of older releases are in the group.
 const RETRY: Duration = Duration::from_secs(2);

@@ -10,7 +10,8 @@ use cluster_planner::storm::{self, Storm};
 use cluster_planner::{ClockSet, Ids, Note, Now, Plan, Scope};
 
 use crate::clock::Reading;
-use crate::context::{Context, mint};
+use crate::context::Context;
+use crate::ids::mint;
 
 /// How often everything is looked at although nothing changed.
 const FULL_PASS_PERIOD: Duration = Duration::from_secs(30);

@@ -18,7 +18,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
         let state = context.raft.view().state;
         let begun = Instant::now();
         // Mostly nothing is waited for, and nobody needs to be asked.
-        if *context.dispatch.withdrawn.borrow() < state.endpoints_version() {
+        if context.dispatch.endpoints.withdrawn() < state.endpoints_version() {
             gather(&context, &state);
         }
         let pause = DEBOUNCE.max(begun.elapsed() * 4);
@@ -36,5 +36,5 @@ fn gather(context: &Context, state: &State) {
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready).map(|node| node.id);
     let version = context.dispatch.hearing.acknowledged_by_all(ready);
     // No live worker at all: whatever version is present is followed by all of them.
-    context.dispatch.raise_withdrawn(version.min(state.endpoints_version()));
+    context.dispatch.endpoints.raise_withdrawn(version.min(state.endpoints_version()));
 }

@@ -17,8 +17,8 @@ use cluster_model::{Cluster, ClusterId, Manager, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::Cli;
-use crate::context::mint;
 use crate::credentials::ADMIN_CONTEXT;
+use crate::ids::mint;
 
 const PENDING: &str = "founding.json";
 

@@ -22,10 +22,10 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use cluster_daemon::{DataDirLock, fsx};
 use cluster_model::{Command, Refusal};
+use cluster_raft::{Leadership, ProposeError};
 
 use crate::cli::Recover;
 use crate::context::Context;
-use cluster_raft::{Leadership, ProposeError};
 
 pub use folder::{finish_swap, pending};
 

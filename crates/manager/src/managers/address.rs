@@ -137,7 +137,7 @@ async fn tell(
 
 async fn ask(context: &Context, other: &str, request: JoinGroupRequest) -> Result<(), Failure> {
     let unheard = |why: &str| Failure::new(Code::NoLeader, why);
-    let mut peer = context.peer(other).map_err(|failure| unheard(&failure.message))?;
+    let mut peer = context.peers.shared(other).map_err(|failure| unheard(&failure.message))?;
     match tokio::time::timeout(PATIENCE, peer.join_group(request)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => {

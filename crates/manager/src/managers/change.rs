@@ -11,6 +11,7 @@ use cluster_daemon::chain;
 use cluster_model::{Command, NodeId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::managers::{self as rules, Change};
+use cluster_raft::MembersError;
 use cluster_wire::error::code_of;
 use cluster_wire::{Code, Failure};
 use tonic::Status;
@@ -18,7 +19,6 @@ use tonic::Status;
 use super::survey;
 use crate::context::Context;
 use crate::lookup;
-use cluster_raft::MembersError;
 
 /// How long a change looks for a leader that does it, in all.
 const PATIENCE: Duration = Duration::from_secs(9);
@@ -39,7 +39,7 @@ pub async fn change(
                 Err(failure) => failure.into(),
             },
             Some((_, address)) => {
-                let mut client = context.peer(&address)?;
+                let mut client = context.peers.shared(&address)?;
                 match tokio::time::timeout_at(deadline, client.steer_manager(request.clone())).await
                 {
                     Ok(Ok(done)) => return Ok(done.into_inner()),

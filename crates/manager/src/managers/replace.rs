@@ -31,7 +31,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
 async fn look(context: &Context) {
     let state = context.raft.view().state;
     let Some(cluster) = state.cluster() else { return };
-    let wellbeing = &context.dispatch.wellbeing;
+    let wellbeing = &context.wellbeing;
     let members = context.raft.members();
     wellbeing.retain(|id| members.iter().any(|member| member.id == id));
     let Some(seats) = survey::seats(context) else { return };

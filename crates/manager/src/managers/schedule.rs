@@ -14,9 +14,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use cluster_archive::Header;
 use cluster_daemon::{chain, date_ms, fsx};
+use cluster_raft::View;
 
 use crate::context::Context;
-use cluster_raft::View;
 
 /// Folder in the data folder, unless another is given.
 pub const FOLDER: &str = "snapshots-scheduled";
@@ -38,7 +38,7 @@ pub async fn run(context: Context, dir: PathBuf, beside: bool) -> anyhow::Result
     };
     let mut last_ms = cluster_daemon::blocking(looking).await?;
     if last_ms > 0 {
-        context.dispatch.wellbeing.snapshot_written(last_ms);
+        context.wellbeing.snapshot_written(last_ms);
     }
     loop {
         tokio::time::sleep(LOOK_PERIOD).await;
@@ -64,13 +64,13 @@ pub async fn run(context: Context, dir: PathBuf, beside: bool) -> anyhow::Result
         match written {
             Ok(path) => {
                 tracing::info!(path = %path.display(), "wrote a scheduled snapshot");
-                context.dispatch.wellbeing.snapshot_written(now_ms);
+                context.wellbeing.snapshot_written(now_ms);
                 last_ms = now_ms;
             }
             Err(error) => {
                 let why = chain(error.as_ref());
                 tracing::error!(reason = why, "a scheduled snapshot could not be written");
-                context.dispatch.wellbeing.snapshot_failed(why);
+                context.wellbeing.snapshot_failed(why);
                 let wait_ms = upkeep.snapshot_every_ms.min(RETRY_MAX_MS);
                 last_ms = now_ms.saturating_sub(upkeep.snapshot_every_ms).saturating_add(wait_ms);
             }

@@ -137,7 +137,7 @@ async fn denied_by(context: &Context) -> Option<String> {
 }
 
 async fn ask(context: &Context, address: &str, term: u64) -> bool {
-    let Ok(mut client) = context.peer(address) else { return false };
+    let Ok(mut client) = context.peers.shared(address) else { return false };
     match tokio::time::timeout(PATIENCE, client.standing(StandingRequest {})).await {
         Ok(Ok(answer)) => {
             let answer = answer.into_inner();

@@ -33,7 +33,7 @@ async fn from_leader(context: &Context) -> Option<pb::ListManagersResponse> {
     if id == context.node_id {
         return None;
     }
-    let mut client = context.peer(&address).ok()?;
+    let mut client = context.peers.shared(&address).ok()?;
     let asking = client.survey_managers(SurveyManagersRequest {});
     match tokio::time::timeout(LEADER_PATIENCE, asking).await {
         Ok(Ok(told)) => Some(told.into_inner()),
@@ -43,7 +43,7 @@ async fn from_leader(context: &Context) -> Option<pb::ListManagersResponse> {
 
 /// The group's seats with names, as the leader judges them; `None` unless this manager leads.
 pub fn seats(context: &Context) -> Option<Vec<Seat>> {
-    let since = context.dispatch.wellbeing.leads_since()?;
+    let since = context.wellbeing.leads_since()?;
     let state = context.raft.view().state;
     let cluster = state.cluster();
     // Whoever has not answered in this term is silent since it began, at least.
@@ -72,12 +72,12 @@ pub fn as_leader(context: &Context) -> Option<pb::ListManagersResponse> {
     let members = context.raft.members();
     let view = context.raft.view();
     let cluster = view.state.cluster()?;
-    let wellbeing = &context.dispatch.wellbeing;
+    let wellbeing = &context.wellbeing;
     let mut managers: Vec<pb::ManagerStatus> = seats
         .iter()
         .map(|seat| {
             let own = seat.id == context.node_id;
-            let doing = if own { context.wellbeing() } else { wellbeing.of(seat.id) };
+            let doing = if own { context.own_wellbeing() } else { wellbeing.of(seat.id) };
             let member = members.iter().find(|member| member.id == seat.id);
             let address = member.map(|member| member.address.clone()).unwrap_or_default();
             pb::ManagerStatus {

@@ -12,9 +12,8 @@ use cluster_pb::control::v1::copy_files::Action;
 use cluster_wire::{Code, Failure};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
-use super::Streamed;
 use crate::context::Context;
 use crate::dispatch::exec::{self, QUEUE};
 use crate::lookup;
@@ -24,11 +23,11 @@ const READ_MAX: Duration = Duration::from_secs(1);
 /// Characters of a command that are logged.
 const COMMAND_SHOWN: usize = 1000;
 
-pub async fn open(
+pub async fn run(
     context: &Context,
     caller: Peer,
     mut user: Streaming<pb::ExecRequest>,
-) -> Result<Streamed<pb::ExecResponse>, Failure> {
+) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, Failure> {
     let start = exec::first(&mut user).await?;
     let (field, args) = match &start.toolbox {
         Some(toolbox) => ("toolbox.args", &toolbox.args),
@@ -57,7 +56,7 @@ pub async fn open(
         user = start.user,
         command,
     );
-    let line = exec::open(context, task, start).await?;
+    let line = context.dispatch.execs.open(task, start).await?;
     span.in_scope(|| tracing::info!("a user runs a program in a task"));
     let (out, receiver) = mpsc::channel(QUEUE);
     context.dispatch.calls.spawn("exec", OnError::Log, async move {
@@ -67,7 +66,7 @@ pub async fn open(
         span.in_scope(|| tracing::info!(exit_code, reason, "a user's program has ended"));
         drop(place);
     });
-    Ok(Box::pin(ReceiverStream::new(receiver)))
+    Ok(ReceiverStream::new(receiver))
 }
 
 /// What runs, as the log has it.

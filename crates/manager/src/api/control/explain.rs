@@ -7,26 +7,25 @@ use cluster_model::{JobOutcome, RolloutState, Service, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::explain::{self, Explanation};
 use cluster_planner::{cron, storm};
+use cluster_raft::View;
 use cluster_wire::{Code, Failure, object};
 
-use super::ControlService;
 use super::task::Shown;
+use crate::context::Context;
 use crate::lookup;
-use cluster_raft::View;
 
 /// Slots explained in one answer.
 const SLOTS_MAX: usize = 200;
 
-impl ControlService {
-    pub(super) async fn explanation(
-        &self,
-        request: pb::ExplainRequest,
-    ) -> Result<pb::ExplainResponse, Failure> {
-        let view = self.context.read(request.stale).await?;
-        let now_ms = self.context.clock.now_ms();
-        // Inspecting every node for each of many slots must not hold other requests up.
-        self.explanations.take(move || explanation(&view, &request.object, now_ms)).await?
-    }
+pub async fn run(
+    context: &Context,
+    request: pb::ExplainRequest,
+) -> Result<pb::ExplainResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let now_ms = context.clock.now_ms();
+    // Inspecting every node for each of many slots must not hold other requests up.
+    let explanations = &context.computations.explanations;
+    explanations.take(move || explanation(&view, &request.object, now_ms)).await?
 }
 
 fn explanation(view: &View, object: &str, now_ms: u64) -> Result<pb::ExplainResponse, Failure> {

@@ -7,73 +7,73 @@ use cluster_pb::control::v1::forecast_request::Change;
 use cluster_planner::forecast::{Effect, Forecast, forecast};
 use cluster_wire::{Code, Failure};
 
-use super::{ControlService, volumes};
-use crate::context::mint;
+use super::node;
+use super::service::{self, needs};
+use crate::context::Context;
+use crate::ids::mint;
 use crate::lookup;
 
-/// Steps in one answer.
+/// Steps in one response.
 const STEPS_MAX: usize = 1000;
 /// Planned together; the largest stacks have some dozens of services.
 const CHANGES_MAX: usize = 1000;
 
-impl ControlService {
-    pub(super) async fn foresee(
-        &self,
-        request: pb::ForecastRequest,
-    ) -> Result<pb::ForecastResponse, Failure> {
-        let pb::ForecastRequest { change, then } = request;
-        if then.len() >= CHANGES_MAX {
-            let problem = format!("field `then`: more than {CHANGES_MAX} changes at once");
-            return Err(Failure::new(Code::InvalidField, problem));
-        }
-        let changes = std::iter::once(change).chain(then.into_iter().map(|next| next.change));
-        let changes: Option<Vec<Change>> = changes.collect();
-        let changes = changes
-            .ok_or_else(|| Failure::new(Code::InvalidField, "field `change`: is missing"))?;
-        let names: Vec<String> = changes.iter().map(service_of).collect();
-        let mut commands = Vec::new();
-        for change in changes {
-            let command = self.forecast_command(change).await;
-            commands.push(command.map_err(|failure| about(&names, commands.len(), failure))?);
-        }
-        let changes = u32::try_from(commands.len()).unwrap_or(u32::MAX);
-        let view = self.context.read(false).await?;
-        let now_ms = self.context.clock.now_ms();
-        let (state, index) = (view.state.clone(), view.applied_index);
-        // Planning a large change takes a while and must not hold other requests up.
-        let planned = self.forecasts.take(move || {
-            let seen = forecast(&state, &commands, now_ms, mint())
-                .map_err(|(place, refusal)| about(&names, place, refusal.into()))?;
-            Ok::<_, Failure>(encode(&state, &seen))
-        });
-        let mut response = planned.await??;
-        response.index = index;
-        response.changes = changes;
-        Ok(response)
+pub async fn run(
+    context: &Context,
+    request: pb::ForecastRequest,
+) -> Result<pb::ForecastResponse, Failure> {
+    let pb::ForecastRequest { change, then } = request;
+    if then.len() >= CHANGES_MAX {
+        let problem = format!("field `then`: more than {CHANGES_MAX} changes at once");
+        return Err(Failure::new(Code::InvalidField, problem));
     }
+    let changes = std::iter::once(change).chain(then.into_iter().map(|next| next.change));
+    let changes: Option<Vec<Change>> = changes.collect();
+    let changes =
+        changes.ok_or_else(|| Failure::new(Code::InvalidField, "field `change`: is missing"))?;
+    let names: Vec<String> = changes.iter().map(service_of).collect();
+    let mut commands = Vec::new();
+    for change in changes {
+        let command = command_of(context, change).await;
+        commands.push(command.map_err(|failure| about(&names, commands.len(), failure))?);
+    }
+    let changes = u32::try_from(commands.len()).unwrap_or(u32::MAX);
+    let view = context.read(false).await?;
+    let now_ms = context.clock.now_ms();
+    let (state, index) = (view.state.clone(), view.applied_index);
+    // Planning a large change takes a while and must not hold other requests up.
+    let planned = context.computations.forecasts.take(move || {
+        let seen = forecast(&state, &commands, now_ms, mint())
+            .map_err(|(place, refusal)| about(&names, place, refusal.into()))?;
+        Ok::<_, Failure>(encode(&state, &seen))
+    });
+    let mut response = planned.await??;
+    response.index = index;
+    response.changes = changes;
+    Ok(response)
+}
 
-    async fn forecast_command(&self, change: Change) -> Result<Command, Failure> {
-        let (wanted, command) = match change {
-            Change::Create(create) => {
-                (volumes::wanted(create.spec.as_ref())?, self.create_command(create)?.1)
-            }
-            Change::Update(update) => {
-                (volumes::wanted(update.spec.as_ref())?, self.update_command(update)?.1)
-            }
-            Change::Node(node) => {
-                let view = self.context.read(false).await?;
-                return Ok(self.node_command(node, &view.state)?.1);
-            }
-            Change::Remove(remove) => {
-                let view = self.context.read(false).await?;
-                let id = lookup::service(&view.state, &remove.service)?.id;
-                let (at_ms, version) = (self.context.clock.now_ms(), remove.version);
-                return Ok(Command::RemoveService { id, at_ms, version });
-            }
-        };
-        let view = self.context.raft.view();
-        Ok(volumes::with_needs(&view.state, &command, wanted, Vec::new()).unwrap_or(command))
-    }
+async fn command_of(context: &Context, change: Change) -> Result<Command, Failure> {
+    let (volumes, command) = match change {
+        Change::Create(create) => {
+            (needs::volumes_of(create.spec.as_ref())?, service::create_command(context, create)?.1)
+        }
+        Change::Update(update) => {
+            (needs::volumes_of(update.spec.as_ref())?, service::update_command(context, update)?.1)
+        }
+        Change::Node(update) => {
+            let view = context.read(false).await?;
+            return Ok(node::update_command(context, update, &view.state)?.1);
+        }
+        Change::Remove(remove) => {
+            let view = context.read(false).await?;
+            let id = lookup::service(&view.state, &remove.service)?.id;
+            let (at_ms, version) = (context.clock.now_ms(), remove.version);
+            return Ok(Command::RemoveService { id, at_ms, version });
+        }
+    };
+    let view = context.raft.view();
+    Ok(needs::with_needs(&view.state, &command, volumes, Vec::new()).unwrap_or(command))
 }
 
 fn service_of(change: &Change) -> String {
@@ -85,7 +85,7 @@ fn service_of(change: &Change) -> String {
     spec.map(|spec| spec.name.clone()).unwrap_or_default()
 }
 
-/// Among several, which one was refused.
+/// Names the refused service, if the request has several.
 fn about(names: &[String], place: usize, failure: Failure) -> Failure {
     match names.get(place).filter(|name| names.len() > 1 && !name.is_empty()) {
         Some(name) => Failure::new(failure.code, format!("service {name}: {}", failure.message)),

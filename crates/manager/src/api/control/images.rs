@@ -16,10 +16,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::ControlService;
 use crate::context::Context;
 use crate::dispatch::archives::Incoming;
-use crate::dispatch::images::{ask_everywhere, kept, login_for};
+use crate::dispatch::images::{kept, login_for};
 use crate::lookup;
 
 /// How long a worker may take to ask a registry for a digest. Whoever creates a service waits for it.
@@ -36,164 +35,163 @@ const NAMED: usize = 5;
 /// Workers that load an archive at the same time: all read it from one manager.
 const LOADING_MAX: usize = 8;
 
-impl ControlService {
-    /// Writes down which content the image's tag stands for now, so that all tasks of the revision run
-    /// the same. Returns what the user should know when it cannot be found out.
-    pub(super) async fn pin(&self, spec: &mut ServiceSpec) -> Option<String> {
-        let container = &mut spec.task.container;
-        if container.image.contains('@') || container.options.image_digest.is_some() {
+/// Writes down which content the image's tag stands for now, so that all tasks of the revision run
+/// the same. Returns what the user should know when it cannot be found out.
+pub async fn pin(context: &Context, spec: &mut ServiceSpec) -> Option<String> {
+    let container = &mut spec.task.container;
+    if container.image.contains('@') || container.options.image_digest.is_some() {
+        return None;
+    }
+    match digest_of(context, &container.image).await {
+        Resolved::Digest(digest) => {
+            container.options.image_digest = Some(digest);
+            None
+        }
+        Resolved::Loaded(LoadedLast { digest, elsewhere }) => {
+            container.options.image_digest = Some(digest);
+            let state = context.raft.view().state;
+            let lacks = state.nodes().filter(|node| elsewhere.contains(&node.id.to_string()));
+            let mut lacks: Vec<&str> = lacks.map(|node| node.name.as_str()).collect();
+            lacks.sort_unstable();
+            (!lacks.is_empty()).then(|| differs(&container.image, &lacks))
+        }
+        // There is no worker yet, or only older ones.
+        Resolved::NobodyToAsk => None,
+        Resolved::Failed(why) => Some(format!(
+            "the content of image {} could not be looked up ({why}); each worker takes what the \
+             tag leads to, which may differ",
+            container.image
+        )),
+    }
+}
+
+/// As [`pin`] for an update: the same image keeps its content unless the user asks for a look.
+pub async fn pin_again(
+    context: &Context,
+    id: ServiceId,
+    spec: &mut ServiceSpec,
+    look_up: bool,
+    keep_tag: bool,
+) -> Option<String> {
+    let state = context.raft.view().state;
+    let before = &state.service(id)?.spec.task.container;
+    let same = before.image == spec.task.container.image;
+    let known = before.options.image_digest.clone().filter(|_| same);
+    // What the client read may belong to the image before.
+    spec.task.container.options.image_digest = None;
+    let mut warning = None;
+    if !same || look_up {
+        if keep_tag {
             return None;
         }
-        match self.digest_of(&container.image).await {
-            Resolved::Digest(digest) => {
-                container.options.image_digest = Some(digest);
-                None
-            }
-            Resolved::Loaded(LoadedLast { digest, elsewhere }) => {
-                container.options.image_digest = Some(digest);
-                let state = self.context.raft.view().state;
-                let lacks = state.nodes().filter(|node| elsewhere.contains(&node.id.to_string()));
-                let mut lacks: Vec<&str> = lacks.map(|node| node.name.as_str()).collect();
-                lacks.sort_unstable();
-                (!lacks.is_empty()).then(|| differs(&container.image, &lacks))
-            }
-            // There is no worker yet, or only older ones.
-            Resolved::NobodyToAsk => None,
-            Resolved::Failed(why) => Some(format!(
-                "the content of image {} could not be looked up ({why}); each worker takes what the \
-                 tag leads to, which may differ",
-                container.image
-            )),
+        warning = pin(context, spec).await;
+    }
+    let pinned = &mut spec.task.container.options.image_digest;
+    *pinned = pinned.take().or(known);
+    warning
+}
+
+/// What an archive brought under a name comes first: Docker Hub may have somebody else's image there.
+async fn digest_of(context: &Context, image: &str) -> Resolved {
+    let state = context.raft.view().state;
+    let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
+    // In the order in which they joined: later ones may lack what was loaded.
+    let ready: Vec<NodeId> = ready.map(|node| node.id).take(ASKED_MAX).collect();
+    if !ready.is_empty() {
+        let ask = Some(Ask::Loaded(image.to_owned()));
+        let request = ImageRequest { ask, ..ImageRequest::default() };
+        let answers =
+            context.dispatch.images.ask_everywhere(&ready, &request, LOADED_TIMEOUT).await;
+        if let Some(loaded) = LoadedLast::of(answers) {
+            return Resolved::Loaded(loaded);
         }
     }
+    let logins = Logins { logins: login_for(&state, image).into_iter().collect() };
+    let ask = Some(Ask::Resolve(image.to_owned()));
+    let request = ImageRequest { ask, logins: Some(logins), ..ImageRequest::default() };
+    let mut answers = context.dispatch.images.ask_everywhere(&[], &request, RESOLVE_TIMEOUT).await;
+    match answers.pop().and_then(|answer| answer.reply) {
+        None => Resolved::NobodyToAsk,
+        Some(reply) if reply.error.is_empty() => Resolved::Digest(reply.digest),
+        Some(reply) => Resolved::Failed(reply.error),
+    }
+}
 
-    /// As [`Self::pin`] for an update: the same image keeps its content unless the user asks for a look.
-    pub(super) async fn pin_again(
-        &self,
-        id: ServiceId,
-        spec: &mut ServiceSpec,
-        look_up: bool,
-        keep_tag: bool,
-    ) -> Option<String> {
-        let state = self.context.raft.view().state;
-        let before = &state.service(id)?.spec.task.container;
-        let same = before.image == spec.task.container.image;
-        let known = before.options.image_digest.clone().filter(|_| same);
-        // What the client read may belong to the image before.
-        spec.task.container.options.image_digest = None;
-        let mut warning = None;
-        if !same || look_up {
-            if keep_tag {
-                return None;
-            }
-            warning = self.pin(spec).await;
+pub async fn list_images(
+    context: &Context,
+    request: pb::ListImagesRequest,
+) -> Result<pb::ListImagesResponse, Failure> {
+    let nodes = ask_nodes(context, &request.node, Ask::List(ListStored {}), ANSWER_TIMEOUT).await?;
+    Ok(pb::ListImagesResponse { nodes })
+}
+
+pub async fn remove_images(
+    context: &Context,
+    request: pb::RemoveImagesRequest,
+) -> Result<pb::RemoveImagesResponse, Failure> {
+    let ask = match request.image.as_str() {
+        "" => {
+            let keep = Some(kept(&context.read(false).await?.state));
+            let ask: fn(Prune) -> Ask = if request.all { Ask::Prune } else { Ask::PruneUntagged };
+            ask(Prune { keep })
         }
-        let pinned = &mut spec.task.container.options.image_digest;
-        *pinned = pinned.take().or(known);
-        warning
-    }
-
-    /// What an archive brought under a name comes first: Docker Hub may have somebody else's image there.
-    async fn digest_of(&self, image: &str) -> Resolved {
-        let state = self.context.raft.view().state;
-        let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
-        // In the order in which they joined: later ones may lack what was loaded.
-        let ready: Vec<NodeId> = ready.map(|node| node.id).take(ASKED_MAX).collect();
-        if !ready.is_empty() {
-            let ask = Some(Ask::Loaded(image.to_owned()));
-            let request = ImageRequest { ask, ..ImageRequest::default() };
-            let answers = ask_everywhere(&self.context, &ready, &request, LOADED_TIMEOUT).await;
-            if let Some(loaded) = LoadedLast::of(answers) {
-                return Resolved::Loaded(loaded);
+        image => {
+            // Of a single node it may go: others keep it, and a failover finds it there.
+            if request.node.is_empty() {
+                refuse_used(&context.read(false).await?.state, image)?;
             }
+            Ask::Remove(image.to_owned())
         }
-        let logins = Logins { logins: login_for(&state, image).into_iter().collect() };
-        let ask = Some(Ask::Resolve(image.to_owned()));
-        let request = ImageRequest { ask, logins: Some(logins), ..ImageRequest::default() };
-        let mut answers = ask_everywhere(&self.context, &[], &request, RESOLVE_TIMEOUT).await;
-        match answers.pop().and_then(|answer| answer.reply) {
-            None => Resolved::NobodyToAsk,
-            Some(reply) if reply.error.is_empty() => Resolved::Digest(reply.digest),
-            Some(reply) => Resolved::Failed(reply.error),
-        }
-    }
+    };
+    let nodes = ask_nodes(context, &request.node, ask, ANSWER_TIMEOUT).await?;
+    Ok(pb::RemoveImagesResponse { nodes })
+}
 
-    pub(super) async fn images(&self, node: &str) -> Result<Vec<pb::NodeImages>, Failure> {
-        self.ask_nodes(node, Ask::List(ListStored {}), ANSWER_TIMEOUT).await
-    }
+async fn ask_nodes(
+    context: &Context,
+    node: &str,
+    ask: Ask,
+    patience: Duration,
+) -> Result<Vec<pb::NodeImages>, Failure> {
+    let view = context.read(false).await?;
+    let nodes = wanted_nodes(&view.state, node)?;
+    let ids: Vec<NodeId> = nodes.keys().copied().collect();
+    let request = ImageRequest { ask: Some(ask), ..ImageRequest::default() };
+    let answers = match ids.as_slice() {
+        [] => Vec::new(),
+        ids => context.dispatch.images.ask_everywhere(ids, &request, patience).await,
+    };
+    Ok(told(nodes, answers))
+}
 
-    pub(super) async fn drop_images(
-        &self,
-        request: pb::RemoveImagesRequest,
-    ) -> Result<Vec<pb::NodeImages>, Failure> {
-        let ask = match request.image.as_str() {
-            "" => {
-                let keep = Some(kept(&self.context.read(false).await?.state));
-                let ask: fn(Prune) -> Ask =
-                    if request.all { Ask::Prune } else { Ask::PruneUntagged };
-                ask(Prune { keep })
-            }
-            image => {
-                // Of a single node it may go: others keep it, and a failover finds it there.
-                if request.node.is_empty() {
-                    refuse_used(&self.context.read(false).await?.state, image)?;
-                }
-                Ask::Remove(image.to_owned())
-            }
-        };
-        self.ask_nodes(&request.node, ask, ANSWER_TIMEOUT).await
-    }
-
-    async fn ask_nodes(
-        &self,
-        node: &str,
-        ask: Ask,
-        patience: Duration,
-    ) -> Result<Vec<pb::NodeImages>, Failure> {
-        let view = self.context.read(false).await?;
-        let nodes = wanted_nodes(&view.state, node)?;
-        let ids: Vec<NodeId> = nodes.keys().copied().collect();
-        let request = ImageRequest { ask: Some(ask), ..ImageRequest::default() };
-        let answers = match ids.as_slice() {
-            [] => Vec::new(),
-            ids => ask_everywhere(&self.context, ids, &request, patience).await,
-        };
-        Ok(told(nodes, answers))
-    }
-
-    /// Takes the archive in, then has the workers load it, a few at a time.
-    pub(super) async fn load(
-        &self,
-        mut request: Streaming<pb::LoadImagesRequest>,
-    ) -> Result<ReceiverStream<Result<pb::LoadImagesResponse, Status>>, Failure> {
-        let mut incoming = Incoming::new()?;
-        let mut node = None;
-        while let Some(part) = request.message().await.map_err(broken)? {
-            let named = node.get_or_insert(part.node);
-            if incoming.bytes == 0 {
-                // Before anything large is sent: a name that does not exist.
-                wanted_nodes(&self.context.raft.view().state, named)?;
-            }
-            incoming.write(&part.chunk)?;
-        }
+/// Takes the archive in, then has the workers load it, a few at a time.
+pub async fn load_images(
+    context: &Context,
+    mut request: Streaming<pb::LoadImagesRequest>,
+) -> Result<ReceiverStream<Result<pb::LoadImagesResponse, Status>>, Failure> {
+    let mut incoming = Incoming::new()?;
+    let mut node = None;
+    while let Some(part) = request.message().await.map_err(broken)? {
+        let named = node.get_or_insert(part.node);
         if incoming.bytes == 0 {
-            return Err(Failure::new(Code::InvalidField, "the archive is empty"));
+            // Before anything large is sent: a name that does not exist.
+            wanted_nodes(&context.raft.view().state, named)?;
         }
-        let view = self.context.read(false).await?;
-        let nodes = wanted_nodes(&view.state, &node.unwrap_or_default())?;
-        let kept = incoming.keep(&self.context)?;
-        let (out, answers) = mpsc::channel(LOADING_MAX);
-        let context = self.context.clone();
-        self.context.dispatch.calls.spawn(
-            "load images",
-            cluster_daemon::OnError::Log,
-            async move {
-                load_everywhere(&context, &kept.id, nodes, out).await;
-                drop(kept);
-            },
-        );
-        Ok(ReceiverStream::new(answers))
+        incoming.write(&part.chunk)?;
     }
+    if incoming.bytes == 0 {
+        return Err(Failure::new(Code::InvalidField, "the archive is empty"));
+    }
+    let view = context.read(false).await?;
+    let nodes = wanted_nodes(&view.state, &node.unwrap_or_default())?;
+    let kept = context.dispatch.archives.keep(incoming)?;
+    let (out, answers) = mpsc::channel(LOADING_MAX);
+    let (calls, context) = (&context.dispatch.calls, context.clone());
+    calls.spawn("load images", cluster_daemon::OnError::Log, async move {
+        load_everywhere(&context, &kept.id, nodes, out).await;
+        drop(kept);
+    });
+    Ok(ReceiverStream::new(answers))
 }
 
 /// An image that was loaded is in no registry: a service that lost all copies could never start again, nor go back to it.
@@ -290,7 +288,7 @@ async fn load_everywhere(
     let load = |(id, name): (NodeId, String)| async move {
         let ask = Some(Ask::Load(archive.to_owned()));
         let request = ImageRequest { ask, ..ImageRequest::default() };
-        let answers = ask_everywhere(context, &[id], &request, LOAD_TIMEOUT).await;
+        let answers = context.dispatch.images.ask_everywhere(&[id], &request, LOAD_TIMEOUT).await;
         told([(id, name)].into(), answers)
     };
     let mut waiting = nodes.into_iter();

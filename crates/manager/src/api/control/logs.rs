@@ -10,7 +10,6 @@ use cluster_model::{NodeState, Service, ServiceId, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::peer::v1::CollectLogsRequest;
-use cluster_pb::peer::v1::peer_client::PeerClient;
 use cluster_wire::Failure;
 use futures::Stream;
 use prost::Message as _;
@@ -19,9 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Status, Streaming};
 
 use crate::context::Context;
-use crate::dispatch::logs::{
-    Line, QUEUE, Sender, Wanted, collect, interrupt, notice, outgoing, over,
-};
+use crate::dispatch::logs::{Line, QUEUE, Sender, Wanted, interrupt, notice, outgoing};
 use crate::lookup;
 
 /// Lines held back to be put in order; past that they go out as they are.
@@ -35,7 +32,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// When following: how often one that did not is asked again.
 const PEER_PERIOD: Duration = Duration::from_secs(1);
 
-pub async fn open(
+pub async fn run(
     context: &Context,
     mut request: pb::LogsRequest,
 ) -> Result<impl Stream<Item = Result<pb::LogsResponse, Status>> + use<>, Failure> {
@@ -61,22 +58,17 @@ pub async fn open(
         // The queue is empty and longer than the list of notices.
         let _ = lines.try_send(notice(text));
     }
-    let others: Vec<(String, String)> = state
-        .cluster()
-        .iter()
-        .flat_map(|cluster| cluster.managers.iter())
-        .filter(|(id, _)| **id != context.node_id)
-        .map(|(_, manager)| (manager.name.clone(), manager.address.clone()))
-        .collect();
     let calls = &context.dispatch.calls;
-    for (name, address) in others {
+    for manager in context.peers.others(state) {
+        let (name, address) = (manager.name.clone(), manager.address.clone());
         let (context, request, lines) = (context.clone(), request.clone(), lines.clone());
         let asking = ask_manager(context, name, address, wanted, request, lines);
         calls.spawn("ask a manager for lines", OnError::Log, asking);
     }
     let (out, receiver) = mpsc::channel(QUEUE);
     calls.spawn("merge lines", OnError::Log, merge(gathered, out, request.follow));
-    calls.spawn("collect lines", OnError::Log, collect(context.clone(), wanted, request, lines));
+    let collecting = context.dispatch.logs.clone().collect(wanted, request, lines);
+    calls.spawn("collect lines", OnError::Log, collecting);
     Ok(outgoing(calls, receiver))
 }
 
@@ -129,8 +121,8 @@ async fn open_peer(
     request: &CollectLogsRequest,
 ) -> Option<Streaming<pb::LogsResponse>> {
     let opened = async {
-        let channel = context.manager_channel(address).ok()?;
-        let call = PeerClient::new(channel).collect_logs(request.clone()).await;
+        let mut peer = context.peers.dedicated(address).ok()?;
+        let call = peer.collect_logs(request.clone()).await;
         call.ok().map(tonic::Response::into_inner)
     };
     timeout(PEER_TIMEOUT, opened).await.ok().flatten()
@@ -162,7 +154,7 @@ async fn ask_manager(
         // Workers may have gone there from others, with lines that the reader has.
         return tokio::select! {
             () = answers => interrupt(&lines, format!("manager {name} answers again")).await,
-            () = over(&context, wanted) => {}
+            () = context.dispatch.logs.over(wanted) => {}
             () = lines.closed() => {}
         };
     };

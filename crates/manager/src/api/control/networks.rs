@@ -6,62 +6,63 @@ use cluster_model::{Command, NetworkId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::{Code, Failure};
 
-use super::ControlService;
-use crate::context::mint;
+use crate::context::Context;
+use crate::ids::mint;
 
-impl ControlService {
-    pub(super) async fn networks(&self, stale: bool) -> Result<pb::ListNetworksResponse, Failure> {
-        let view = self.context.read(stale).await?;
-        let networks = view.state.networks().map(|network| shown(&view.state, network));
-        Ok(pb::ListNetworksResponse { networks: networks.collect(), index: view.applied_index })
-    }
+pub async fn list_networks(
+    context: &Context,
+    request: pb::ListNetworksRequest,
+) -> Result<pb::ListNetworksResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let networks = view.state.networks().map(|network| shown(&view.state, network));
+    Ok(pb::ListNetworksResponse { networks: networks.collect(), index: view.applied_index })
+}
 
-    pub(super) async fn new_network(
-        &self,
-        request: pb::CreateNetworkRequest,
-    ) -> Result<pb::CreateNetworkResponse, Failure> {
-        let pb::CreateNetworkRequest { name, labels, internal, subnets, encrypted, ipv6 } = request;
-        let subnets = ranges(&subnets)?;
-        let state = self.context.read(false).await?.state;
-        // The first network, which the leader makes, says where addresses come from.
-        let pool = state.network_pool().ok_or_else(|| {
-            let text = "not before all managers run this release: then the cluster has networks";
-            Failure::new(Code::NotNow, text)
-        })?;
-        let (id, at_ms) = (NetworkId(mint()), self.context.clock.now_ms());
-        let spec = NetworkSpec { name: name.clone(), labels, internal, subnets, encrypted, ipv6 };
-        cluster_model::validate::network(&spec)?;
-        self.context.propose(Command::CreateNetwork { id, spec, pool, at_ms }).await?;
-        let view = self.context.raft.view();
-        let encrypted = view.state.network_named(&name).and_then(Network::encrypted);
-        tracing::info!(network = name, encrypted, "network created");
-        let warnings = encrypted.and_then(|is| is.then(|| unable(&view.state)).flatten());
-        let warnings = warnings.into_iter().collect();
-        Ok(pb::CreateNetworkResponse { id: id.to_string(), encrypted, warnings })
-    }
+pub async fn create_network(
+    context: &Context,
+    request: pb::CreateNetworkRequest,
+) -> Result<pb::CreateNetworkResponse, Failure> {
+    let pb::CreateNetworkRequest { name, labels, internal, subnets, encrypted, ipv6 } = request;
+    let subnets = ranges(&subnets)?;
+    let state = context.read(false).await?.state;
+    // The first network, which the leader makes, says where addresses come from.
+    let pool = state.network_pool().ok_or_else(|| {
+        let text = "not before all managers run this release: then the cluster has networks";
+        Failure::new(Code::NotNow, text)
+    })?;
+    let (id, at_ms) = (NetworkId(mint()), context.clock.now_ms());
+    let spec = NetworkSpec { name: name.clone(), labels, internal, subnets, encrypted, ipv6 };
+    cluster_model::validate::network(&spec)?;
+    context.propose(Command::CreateNetwork { id, spec, pool, at_ms }).await?;
+    let view = context.raft.view();
+    let encrypted = view.state.network_named(&name).and_then(Network::encrypted);
+    tracing::info!(network = name, encrypted, "network created");
+    let warnings = encrypted.and_then(|is| is.then(|| unable(&view.state)).flatten());
+    let warnings = warnings.into_iter().collect();
+    Ok(pb::CreateNetworkResponse { id: id.to_string(), encrypted, warnings })
+}
 
-    pub(super) async fn extend_network(
-        &self,
-        request: pb::UpdateNetworkRequest,
-    ) -> Result<pb::UpdateNetworkResponse, Failure> {
-        let subnets = ranges(&request.add_subnets)?;
-        let state = self.context.read(false).await?.state;
-        let known = find(&state, &request.network)?;
-        self.context.propose(Command::ExtendNetwork { id: known.id, subnets }).await?;
-        tracing::info!(network = known.spec.name, "network has more addresses");
-        Ok(pb::UpdateNetworkResponse {})
-    }
+pub async fn update_network(
+    context: &Context,
+    request: pb::UpdateNetworkRequest,
+) -> Result<pb::UpdateNetworkResponse, Failure> {
+    let subnets = ranges(&request.add_subnets)?;
+    let state = context.read(false).await?.state;
+    let known = find(&state, &request.network)?;
+    context.propose(Command::ExtendNetwork { id: known.id, subnets }).await?;
+    tracing::info!(network = known.spec.name, "network has more addresses");
+    Ok(pb::UpdateNetworkResponse {})
+}
 
-    pub(super) async fn drop_network(
-        &self,
-        request: pb::RemoveNetworkRequest,
-    ) -> Result<pb::RemoveNetworkResponse, Failure> {
-        let state = self.context.read(false).await?.state;
-        let known = find(&state, &request.network)?;
-        self.context.propose(Command::RemoveNetwork { id: known.id }).await?;
-        tracing::info!(network = known.spec.name, "network removed");
-        Ok(pb::RemoveNetworkResponse {})
-    }
+pub async fn remove_network(
+    context: &Context,
+    request: pb::RemoveNetworkRequest,
+) -> Result<pb::RemoveNetworkResponse, Failure> {
+    let state = context.read(false).await?.state;
+    let known = find(&state, &request.network)?;
+    context.propose(Command::RemoveNetwork { id: known.id }).await?;
+    tracing::info!(network = known.spec.name, "network removed");
+    Ok(pb::RemoveNetworkResponse {})
 }
 
 /// Workers that take no task of an encrypted network.

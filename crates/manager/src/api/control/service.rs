@@ -1,4 +1,6 @@
-//! Writing services.
+//! Services: creating, changing, removing and reading them.
+
+pub mod needs;
 
 use std::sync::Arc;
 
@@ -12,217 +14,260 @@ use cluster_pb::types::v1 as types;
 use cluster_planner::cron;
 use cluster_wire::{Code, Failure, object, spec};
 
-use super::{ControlService, files, volumes};
-use crate::context::mint;
+use super::page::{page, page_limit};
+use super::{images, secrets};
+use crate::context::Context;
+use crate::ids::mint;
 use crate::lookup;
 
-impl ControlService {
-    pub(super) async fn create(
-        &self,
-        request: pb::CreateServiceRequest,
-    ) -> Result<pb::CreateServiceResponse, Failure> {
-        let keep_tag = request.keep_tag;
-        let wanted = volumes::wanted(request.spec.as_ref())?;
-        let (id, mut command) = self.create_command(request)?;
-        let mut warnings = Vec::new();
-        if let Some(spec) = spec_of_new(&mut command).filter(|_| !keep_tag) {
-            warnings.extend(self.pin(Arc::make_mut(spec)).await);
+pub async fn create_service(
+    context: &Context,
+    request: pb::CreateServiceRequest,
+) -> Result<pb::CreateServiceResponse, Failure> {
+    let keep_tag = request.keep_tag;
+    let volumes = needs::volumes_of(request.spec.as_ref())?;
+    let (id, mut command) = create_command(context, request)?;
+    let mut warnings = Vec::new();
+    if let Some(spec) = spec_of_new(&mut command).filter(|_| !keep_tag) {
+        warnings.extend(images::pin(context, Arc::make_mut(spec)).await);
+    }
+    let (index, _) = needs::propose(context, command, volumes, Vec::new()).await?;
+    let view = context.raft.view();
+    warnings.extend(needs::order_warning(&view.state, id));
+    let service = view.state.service(id);
+    let name = service.map(|service| service.spec.name.as_str()).unwrap_or_default();
+    tracing::info!(service_id = %id, name, index, "service created");
+    let ports = service.map(object::ports).unwrap_or_default();
+    Ok(pb::CreateServiceResponse { id: id.to_string(), version: index, ports, warnings })
+}
+
+/// The time of a write. A schedule counts its launches from it, so there it is the date.
+fn write_time_ms(context: &Context, spec: &ServiceSpec) -> u64 {
+    match spec.job.schedule {
+        Some(_) => context.clock.date_ms(),
+        None => context.clock.now_ms(),
+    }
+}
+
+/// Decodes and validates a request; also for dry runs.
+pub fn create_command(
+    context: &Context,
+    request: pb::CreateServiceRequest,
+) -> Result<(ServiceId, Command), Failure> {
+    let spec = Arc::new(decode(request.spec)?);
+    validate::admission(None, &spec)?;
+    refuse_ports_of_workers(&context.raft.view().state, &[], &spec.ports)?;
+    let (id, at_ms) = (ServiceId(mint()), write_time_ms(context, &spec));
+    let command = match request.replaces {
+        None => Command::CreateService { id, spec, at_ms },
+        Some(pb::ReplacedService { id: old, version }) => {
+            let old = old.parse().map_err(|error| {
+                Failure::new(Code::InvalidField, format!("field `replaces.id`: {error}"))
+            })?;
+            let service = ServiceChange::Replace { old, version, id, spec };
+            let (volumes, contents) = (Vec::new(), Vec::new());
+            Command::WriteService { volumes, contents, service, at_ms }
         }
-        let (index, _) = self.propose_with_needs(command, wanted, Vec::new()).await?;
-        let view = self.context.raft.view();
-        warnings.extend(volumes::doubts(&view.state, id));
-        let service = view.state.service(id);
-        let name = service.map(|service| service.spec.name.as_str()).unwrap_or_default();
-        tracing::info!(service_id = %id, name, index, "service created");
-        let ports = service.map(object::ports).unwrap_or_default();
-        Ok(pb::CreateServiceResponse { id: id.to_string(), version: index, ports, warnings })
-    }
+    };
+    Ok((id, command))
+}
 
-    /// A service as users see it, with the next moment of its schedule.
-    pub(super) fn shown(&self, state: &State, service: &Service) -> types::Service {
-        self.shown_with(state, service, object::counts(state, service))
+pub async fn update_service(
+    context: &Context,
+    mut request: pb::UpdateServiceRequest,
+) -> Result<pb::UpdateServiceResponse, Failure> {
+    let (look_up, keep_tag) = (request.look_up_tag, request.keep_tag);
+    let volumes = needs::volumes_of(request.spec.as_ref())?;
+    let contents = secrets::contents(std::mem::take(&mut request.file_data))?;
+    let (id, mut command) = update_command(context, request)?;
+    let mut warnings = Vec::new();
+    if let Command::UpdateService { spec, .. } = &mut command {
+        let spec = Arc::make_mut(spec);
+        warnings.extend(images::pin_again(context, id, spec, look_up, keep_tag).await);
     }
+    let (index, reply) = needs::propose(context, command, volumes, contents).await?;
+    warnings.extend(needs::order_warning(&context.raft.view().state, id));
+    tracing::info!(service_id = %id, index, "service updated");
+    let version = match reply {
+        Reply::Service { version, .. } => version,
+        _ => index,
+    };
+    Ok(pb::UpdateServiceResponse { version, warnings })
+}
 
-    pub(super) fn shown_with(
-        &self,
-        state: &State,
-        service: &Service,
-        counts: object::Counts,
-    ) -> types::Service {
-        let mut shown = object::service_with(state, service, counts);
-        if let Some(schedule) = &service.spec.job.schedule {
-            let after_ms = self.context.clock.date_ms().max(service.last_launch_ms);
-            shown.next_launch_ms = cron::next_after(schedule, after_ms).unwrap_or(0);
-        }
-        shown
+/// Decodes and validates a request; also for dry runs.
+pub fn update_command(
+    context: &Context,
+    request: pb::UpdateServiceRequest,
+) -> Result<(ServiceId, Command), Failure> {
+    let id: ServiceId = request
+        .id
+        .parse()
+        .map_err(|error| Failure::new(Code::InvalidField, format!("field `id`: {error}")))?;
+    let container = request.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
+    let knows_options = container.is_some_and(|container| container.options.is_some());
+    let mut spec = read(request.spec)?;
+    let view = context.raft.view();
+    let before = view.state.service(id).map(|service| service.spec.as_ref());
+    if !knows_options && let Some(before) = before {
+        // A 0.1.0 client cannot send back what it did not see.
+        keep_options(&mut spec.task.container, &before.task.container);
+        keep_unseen(&mut spec.ports, &before.ports);
+        keep_unseen(&mut spec.task.host_ports, &before.task.host_ports);
     }
-
-    /// When a service is written. One with a schedule runs nothing itself: its moments count from here,
-    /// by the date.
-    fn moment(&self, spec: &ServiceSpec) -> u64 {
-        match spec.job.schedule {
-            Some(_) => self.context.clock.date_ms(),
-            None => self.context.clock.now_ms(),
-        }
-    }
-
-    /// What a request to create asks for.
-    pub(super) fn create_command(
-        &self,
-        request: pb::CreateServiceRequest,
-    ) -> Result<(ServiceId, Command), Failure> {
-        let spec = Arc::new(decode(request.spec)?);
-        validate::admission(None, &spec)?;
-        refuse_ports_of_workers(&self.context.raft.view().state, &[], &spec.ports)?;
-        let (id, at_ms) = (ServiceId(mint()), self.moment(&spec));
-        let command = match request.replaces {
-            None => Command::CreateService { id, spec, at_ms },
-            Some(pb::ReplacedService { id: old, version }) => {
-                let old = old.parse().map_err(|error| {
-                    Failure::new(Code::InvalidField, format!("field `replaces.id`: {error}"))
-                })?;
-                let service = ServiceChange::Replace { old, version, id, spec };
-                let (volumes, contents) = (Vec::new(), Vec::new());
-                Command::WriteService { volumes, contents, service, at_ms }
-            }
+    check(&mut spec)?;
+    validate::admission(before, &spec)?;
+    let ports = before.map_or(&[][..], |before| &before.ports);
+    refuse_ports_of_workers(&view.state, ports, &spec.ports)?;
+    let spec = Arc::new(spec);
+    let give_up = request.remove_tasks.iter().enumerate().map(|(place, text)| {
+        let refuse = |error| {
+            Failure::new(Code::InvalidField, format!("field `remove_tasks[{place}]`: {error}"))
         };
-        Ok((id, command))
-    }
+        text.parse::<TaskId>().map_err(refuse)
+    });
+    let give_up = give_up.collect::<Result<Vec<_>, _>>()?;
+    let (version, at_ms) = (request.version, write_time_ms(context, &spec));
+    Ok((id, Command::UpdateService { id, version, spec, at_ms, give_up }))
+}
 
-    pub(super) async fn update(
-        &self,
-        mut request: pb::UpdateServiceRequest,
-    ) -> Result<pb::UpdateServiceResponse, Failure> {
-        let (look_up, keep_tag) = (request.look_up_tag, request.keep_tag);
-        let wanted = volumes::wanted(request.spec.as_ref())?;
-        let contents = files::contents(std::mem::take(&mut request.file_data))?;
-        let (id, mut command) = self.update_command(request)?;
-        let mut warnings = Vec::new();
-        if let Command::UpdateService { spec, .. } = &mut command {
-            let spec = Arc::make_mut(spec);
-            warnings.extend(self.pin_again(id, spec, look_up, keep_tag).await);
+pub async fn remove_service(
+    context: &Context,
+    request: pb::RemoveServiceRequest,
+) -> Result<pb::RemoveServiceResponse, Failure> {
+    let id = find_and_remove(context, &request).await?;
+    tracing::info!(service_id = %id, "service removed");
+    Ok(pb::RemoveServiceResponse { id: id.to_string() })
+}
+
+/// A full name or id is looked up locally, which saves a round trip to the leader. If this manager is behind,
+/// the service with that id is gone, and the name is looked up again in the leader's state.
+async fn find_and_remove(
+    context: &Context,
+    request: &pb::RemoveServiceRequest,
+) -> Result<ServiceId, Failure> {
+    let name = &request.service;
+    let id_in_full = |state: &State| lookup::service_in_full(state, name).map(|service| service.id);
+    let Some(known) = context.raft.look(|view| id_in_full(&view.state)) else {
+        let view = context.read(false).await?;
+        let id = lookup::service(&view.state, name)?.id;
+        return propose_removal(context, id, request.version).await;
+    };
+    match propose_removal(context, known, request.version).await {
+        Err(failure) if failure.code == Code::NotFound => {}
+        done => return done,
+    }
+    // Not by the beginning of an id: that would be another service.
+    let view = context.read(false).await?;
+    let id = id_in_full(&view.state).ok_or_else(|| Failure::not_found("service", name))?;
+    propose_removal(context, id, request.version).await
+}
+
+async fn propose_removal(
+    context: &Context,
+    id: ServiceId,
+    version: Option<u64>,
+) -> Result<ServiceId, Failure> {
+    let at_ms = context.clock.now_ms();
+    context.propose(Command::RemoveService { id, at_ms, version }).await?;
+    Ok(id)
+}
+
+pub async fn roll_back_service(
+    context: &Context,
+    request: pb::RollBackServiceRequest,
+) -> Result<pb::RollBackServiceResponse, Failure> {
+    let id: ServiceId = request
+        .id
+        .parse()
+        .map_err(|error| Failure::new(Code::InvalidField, format!("field `id`: {error}")))?;
+    let at_ms = context.clock.now_ms();
+    let to = (request.to != 0).then_some(request.to);
+    needs::refuse_lost_volumes(&context.read(false).await?.state, id, to)?;
+    let command = Command::RollBackService { id, version: request.version, to, at_ms };
+    let (index, _) = context.propose(command).await?;
+    let view = context.raft.view();
+    let revision = view.state.service(id).map_or(0, |service| service.revision);
+    tracing::info!(service_id = %id, index, revision, "service rolled back");
+    Ok(pb::RollBackServiceResponse { version: index, revision })
+}
+
+pub async fn steer_rollout(
+    context: &Context,
+    request: pb::SteerRolloutRequest,
+) -> Result<pb::SteerRolloutResponse, Failure> {
+    let steer = match request.steer.as_str() {
+        "pause" => Steer::Pause,
+        "resume" => Steer::Resume,
+        "promote" => Steer::Promote,
+        _ => {
+            let message = "field `steer`: is unknown; use pause, resume or promote";
+            return Err(Failure::new(Code::InvalidField, message));
         }
-        let (index, reply) = self.propose_with_needs(command, wanted, contents).await?;
-        warnings.extend(volumes::doubts(&self.context.raft.view().state, id));
-        tracing::info!(service_id = %id, index, "service updated");
-        let version = match reply {
-            Reply::Service { version, .. } => version,
-            _ => index,
-        };
-        Ok(pb::UpdateServiceResponse { version, warnings })
-    }
+    };
+    let view = context.read(false).await?;
+    let service = lookup::service(&view.state, &request.service)?;
+    let (id, version) = (service.id, service.version);
+    let at_ms = context.clock.now_ms();
+    context.propose(Command::SteerRollout { id, steer, at_ms }).await?;
+    tracing::info!(service_id = %id, steer = request.steer, "rollout steered");
+    Ok(pb::SteerRolloutResponse { id: id.to_string(), version })
+}
 
-    /// What a request to update asks for.
-    pub(super) fn update_command(
-        &self,
-        request: pb::UpdateServiceRequest,
-    ) -> Result<(ServiceId, Command), Failure> {
-        let id: ServiceId = request
-            .id
-            .parse()
-            .map_err(|error| Failure::new(Code::InvalidField, format!("field `id`: {error}")))?;
-        let container =
-            request.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
-        let knows_options = container.is_some_and(|container| container.options.is_some());
-        let mut spec = read(request.spec)?;
-        let view = self.context.raft.view();
-        let before = view.state.service(id).map(|service| service.spec.as_ref());
-        if !knows_options && let Some(before) = before {
-            // A client of an older release cannot send back what it did not see.
-            keep_options(&mut spec.task.container, &before.task.container);
-            keep_unseen(&mut spec.ports, &before.ports);
-            keep_unseen(&mut spec.task.host_ports, &before.task.host_ports);
-        }
-        check(&mut spec)?;
-        validate::admission(before, &spec)?;
-        let ports = before.map_or(&[][..], |before| &before.ports);
-        refuse_ports_of_workers(&view.state, ports, &spec.ports)?;
-        let spec = Arc::new(spec);
-        let give_up = request.remove_tasks.iter().enumerate().map(|(place, text)| {
-            let refuse = |error| {
-                Failure::new(Code::InvalidField, format!("field `remove_tasks[{place}]`: {error}"))
-            };
-            text.parse::<TaskId>().map_err(refuse)
-        });
-        let give_up = give_up.collect::<Result<Vec<_>, _>>()?;
-        let (version, at_ms) = (request.version, self.moment(&spec));
-        Ok((id, Command::UpdateService { id, version, spec, at_ms, give_up }))
-    }
+pub async fn get_service(
+    context: &Context,
+    request: pb::GetServiceRequest,
+) -> Result<pb::GetServiceResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let service = lookup::service(&view.state, &request.service)?;
+    let service = Some(shown(context, &view.state, service, object::counts(&view.state, service)));
+    Ok(pb::GetServiceResponse { service, index: view.applied_index })
+}
 
-    /// What is named in full is removed without asking the leader first what it is: if this manager
-    /// is behind, the service of that id is gone, and then it is asked.
-    pub(super) async fn remove(
-        &self,
-        request: &pb::RemoveServiceRequest,
-    ) -> Result<ServiceId, Failure> {
-        let name = &request.service;
-        let id_in_full =
-            |state: &State| lookup::service_in_full(state, name).map(|service| service.id);
-        let Some(known) = self.context.raft.look(|view| id_in_full(&view.state)) else {
-            let view = self.context.read(false).await?;
-            let id = lookup::service(&view.state, name)?.id;
-            return self.propose_removal(id, request.version).await;
-        };
-        match self.propose_removal(known, request.version).await {
-            Err(failure) if failure.code == Code::NotFound => {}
-            done => return done,
-        }
-        // Not by the beginning of an id: that would be another service.
-        let view = self.context.read(false).await?;
-        let id = id_in_full(&view.state).ok_or_else(|| Failure::not_found("service", name))?;
-        self.propose_removal(id, request.version).await
-    }
+pub async fn list_services(
+    context: &Context,
+    request: pb::ListServicesRequest,
+) -> Result<pb::ListServicesResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let limit = page_limit(request.limit);
+    let asked = view.state.services_named_after(&request.after);
+    let mut counts = context.dispatch.counts.reader(&view.state);
+    let services = asked.map(|service| shown(context, &view.state, service, counts.of(service)));
+    let (services, more) = page(services, limit);
+    let counted = counts.keep();
+    tracing::debug!(counted, shown = services.len(), "listed services");
+    let last = services.last().filter(|_| more);
+    let next = last.and_then(|last| last.spec.as_ref()).map(|spec| spec.name.clone());
+    let next = next.unwrap_or_default();
+    Ok(pb::ListServicesResponse { services, index: view.applied_index, next })
+}
 
-    async fn propose_removal(
-        &self,
-        id: ServiceId,
-        version: Option<u64>,
-    ) -> Result<ServiceId, Failure> {
-        let at_ms = self.context.clock.now_ms();
-        self.context.propose(Command::RemoveService { id, at_ms, version }).await?;
-        Ok(id)
-    }
+pub async fn list_revisions(
+    context: &Context,
+    request: pb::ListRevisionsRequest,
+) -> Result<pb::ListRevisionsResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let service = lookup::service(&view.state, &request.service)?;
+    Ok(pb::ListRevisionsResponse {
+        service_id: service.id.to_string(),
+        revisions: object::revisions(&view.state, service),
+        index: view.applied_index,
+    })
+}
 
-    pub(super) async fn roll_back(
-        &self,
-        request: pb::RollBackServiceRequest,
-    ) -> Result<pb::RollBackServiceResponse, Failure> {
-        let id: ServiceId = request
-            .id
-            .parse()
-            .map_err(|error| Failure::new(Code::InvalidField, format!("field `id`: {error}")))?;
-        let at_ms = self.context.clock.now_ms();
-        let to = (request.to != 0).then_some(request.to);
-        volumes::refuse_lost(&self.context.read(false).await?.state, id, to)?;
-        let command = Command::RollBackService { id, version: request.version, to, at_ms };
-        let (index, _) = self.context.propose(command).await?;
-        let view = self.context.raft.view();
-        let revision = view.state.service(id).map_or(0, |service| service.revision);
-        tracing::info!(service_id = %id, index, revision, "service rolled back");
-        Ok(pb::RollBackServiceResponse { version: index, revision })
+/// A service as users see it, with the next launch of its schedule.
+fn shown(
+    context: &Context,
+    state: &State,
+    service: &Service,
+    counts: object::Counts,
+) -> types::Service {
+    let mut shown = object::service_with(state, service, counts);
+    if let Some(schedule) = &service.spec.job.schedule {
+        let after_ms = context.clock.date_ms().max(service.last_launch_ms);
+        shown.next_launch_ms = cron::next_after(schedule, after_ms).unwrap_or(0);
     }
-
-    pub(super) async fn steer(
-        &self,
-        request: pb::SteerRolloutRequest,
-    ) -> Result<pb::SteerRolloutResponse, Failure> {
-        let steer = match request.steer.as_str() {
-            "pause" => Steer::Pause,
-            "resume" => Steer::Resume,
-            "promote" => Steer::Promote,
-            _ => {
-                let message = "field `steer`: is unknown; use pause, resume or promote";
-                return Err(Failure::new(Code::InvalidField, message));
-            }
-        };
-        let view = self.context.read(false).await?;
-        let service = lookup::service(&view.state, &request.service)?;
-        let (id, version) = (service.id, service.version);
-        let at_ms = self.context.clock.now_ms();
-        self.context.propose(Command::SteerRollout { id, steer, at_ms }).await?;
-        tracing::info!(service_id = %id, steer = request.steer, "rollout steered");
-        Ok(pb::SteerRolloutResponse { id: id.to_string(), version })
-    }
+    shown
 }
 
 fn spec_of_new(command: &mut Command) -> Option<&mut Arc<ServiceSpec>> {
@@ -253,7 +298,7 @@ fn refuse_ports_of_workers(
     Err(Failure::new(Code::InvalidField, message))
 }
 
-/// All but those of a mount that is gone, or has another volume now.
+/// Keeps all options, except those of a mount that was removed or has another volume now.
 fn keep_options(container: &mut ContainerSpec, before: &ContainerSpec) {
     let source = |container: &ContainerSpec, target: &String| {
         let found = container.mounts.iter().find(|mount| mount.target == *target);
@@ -264,7 +309,7 @@ fn keep_options(container: &mut ContainerSpec, before: &ContainerSpec) {
     container.options = options;
 }
 
-/// What clients of older releases do not know of ports: protocol and source are those that a port had.
+/// 0.1.0 clients know neither the protocol nor the source of a port, so both keep their values.
 fn keep_unseen(ports: &mut [PortSpec], before: &[PortSpec]) {
     let mut before = before.to_vec();
     for port in ports {
@@ -294,7 +339,7 @@ fn check(spec: &mut ServiceSpec) -> Result<(), Failure> {
         *constraint = constraint.in_words_of_nodes();
     }
     if let Some(schedule) = &spec.job.schedule {
-        // Only the planner knows calendars, and only here is somebody told.
+        // Only the planner knows calendars, and only here can the user get an error.
         cron::validate(&schedule.cron, &schedule.time_zone).map_err(|problem| {
             Failure::new(Code::InvalidField, format!("field `job.schedule`: {problem}"))
         })?;
@@ -341,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn architectures_are_written_down_as_nodes_say_them() {
+    fn architectures_are_stored_as_nodes_report_them() {
         let container = types::ContainerSpec { image: "web:1".into(), ..Default::default() };
         let constraints = ["node.platform.arch==x86_64", "node.labels.arch==x86_64"];
         let task = types::TaskSpec {

@@ -11,41 +11,42 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{ControlService, cluster_of};
+use crate::context::Context;
+use crate::lookup;
 
 /// Bytes of one part.
 const CHUNK: usize = 256 * 1024;
 /// Parts that wait for the reader; the writer waits when there are as many.
 const QUEUE: usize = 4;
 
-impl ControlService {
-    /// Nothing is written here: the file is made while it is sent. One at a time; a reader that
-    /// leaves ends it.
-    pub(super) async fn save(
-        &self,
-        request: pb::SaveSnapshotRequest,
-    ) -> Result<ReceiverStream<Result<pb::SaveSnapshotResponse, Status>>, Failure> {
-        let view = self.context.read(request.stale).await?;
-        cluster_of(&view.state)?;
-        let permit =
-            self.saves.clone().try_acquire_owned().map_err(|_| {
-                Failure::new(Code::Busy, "this manager is saving a snapshot already")
-            })?;
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        tracing::info!(index = view.applied_index, "a snapshot is read out");
-        tokio::task::spawn_blocking(move || {
-            let mut parts = Parts { sender, buffer: Vec::with_capacity(CHUNK), bytes: 0 };
-            let at = (view.term, view.applied_index);
-            let written = Header::of(&view.state, at, date_ms(), env!("CARGO_PKG_VERSION"))
-                .and_then(|header| cluster_archive::write(&header, &view.state, &mut parts));
-            drop(permit);
-            match written {
-                Ok(()) => parts.end(),
-                Err(error) => parts.fail(&error),
-            }
-        });
-        Ok(ReceiverStream::new(receiver))
-    }
+/// Nothing is written here: the file is made while it is sent. One at a time; a reader that
+/// leaves ends it.
+pub async fn save_snapshot(
+    context: &Context,
+    request: pb::SaveSnapshotRequest,
+) -> Result<ReceiverStream<Result<pb::SaveSnapshotResponse, Status>>, Failure> {
+    let view = context.read(request.stale).await?;
+    lookup::cluster(&view.state)?;
+    let permit = context
+        .computations
+        .encodings
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| Failure::new(Code::Busy, "this manager is saving a snapshot already"))?;
+    let (sender, receiver) = mpsc::channel(QUEUE);
+    tracing::info!(index = view.applied_index, "a snapshot is read out");
+    tokio::task::spawn_blocking(move || {
+        let mut parts = Parts { sender, buffer: Vec::with_capacity(CHUNK), bytes: 0 };
+        let at = (view.term, view.applied_index);
+        let written = Header::of(&view.state, at, date_ms(), env!("CARGO_PKG_VERSION"))
+            .and_then(|header| cluster_archive::write(&header, &view.state, &mut parts));
+        drop(permit);
+        match written {
+            Ok(()) => parts.end(),
+            Err(error) => parts.fail(&error),
+        }
+    });
+    Ok(ReceiverStream::new(receiver))
 }
 
 struct Parts {

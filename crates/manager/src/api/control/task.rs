@@ -1,10 +1,51 @@
 //! Tasks as users see them.
 
-use cluster_model::{Observed, State, Task};
-use cluster_pb::types::v1 as pb;
+use cluster_model::{Observed, State, Task, TaskId};
+use cluster_pb::control::v1 as pb;
+use cluster_pb::types::v1 as types;
 use cluster_planner::Held;
 use cluster_wire::dispatch::NOTHING_LISTENS;
-use cluster_wire::object;
+use cluster_wire::{Code, Failure, object};
+
+use super::page::{page, page_limit};
+use crate::context::Context;
+use crate::lookup;
+
+pub async fn list_tasks(
+    context: &Context,
+    request: pb::ListTasksRequest,
+) -> Result<pb::ListTasksResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let state = &view.state;
+    let node = match request.node.as_str() {
+        "" => None,
+        text => Some(lookup::node(state, text)?.id),
+    };
+    let not_an_id = |_| Failure::new(Code::InvalidField, "field `after`: is not a task id");
+    let after = match request.after.as_str() {
+        "" => TaskId(0),
+        text => text.parse().map_err(not_an_id)?,
+    };
+    let tasks: Box<dyn Iterator<Item = &Task> + Send> = match (request.service.as_str(), node) {
+        ("", None) => Box::new(state.tasks_after(after)),
+        ("", Some(node)) => Box::new(state.tasks_of_node_from(node, after)),
+        (text, _) => {
+            let service = lookup::service(state, text)?.id;
+            let launched = state.children(service).flat_map(|job| state.tasks_of_service(job.id));
+            let own = state.tasks_of_service(service);
+            let mut tasks: Vec<&Task> = own.chain(launched).collect();
+            tasks.sort_unstable_by_key(|task| task.id);
+            Box::new(tasks.into_iter())
+        }
+    };
+    let here = |task: &&Task| node.is_none_or(|node| task.node == Some(node));
+    let asked = tasks.filter(here).filter(|task| task.id > after);
+    let limit = page_limit(request.limit);
+    let shown = Shown::of(state, context.clock.now_ms());
+    let (tasks, more) = page(asked.map(|task| shown.task(task)), limit);
+    let next = tasks.last().filter(|_| more).map(|last| last.id.clone()).unwrap_or_default();
+    Ok(pb::ListTasksResponse { tasks, index: view.applied_index, next })
+}
 
 /// Shows tasks of one view, with why those of silent nodes are not replaced and others do not begin.
 pub struct Shown<'a> {
@@ -17,7 +58,7 @@ impl<'a> Shown<'a> {
         Self { state, held: Held::of(state, now_ms) }
     }
 
-    pub fn task(&self, task: &Task) -> pb::Task {
+    pub fn task(&self, task: &Task) -> types::Task {
         let mut shown = object::task(self.state, task);
         if let Some(why) = self.held.why(task).or_else(|| self.untaken(task)) {
             shown.message = why;
@@ -84,7 +125,7 @@ mod tests {
         let shown = Shown::of(&state, 4);
         let seen = |id| {
             let task = state.tasks_of_service(ServiceId(id)).next().expect("a task");
-            let pb::Task { ready, message, .. } = shown.task(task);
+            let types::Task { ready, message, .. } = shown.task(task);
             (ready, message)
         };
         let running = |id| {

@@ -1,284 +1,134 @@
-//! Volumes, and what services need of them.
+//! Volumes as objects of their own. Those that come with a service are in `service::needs`.
 
 use std::collections::BTreeMap;
 
-use cluster_model::command::{NewContent, NewVolume, ServiceChange};
-use cluster_model::spec::Order;
 use cluster_model::volume::moving::Source;
-use cluster_model::volume::{Part, PartName, Per, Volume, VolumeSpec};
-use cluster_model::{Availability, Command, NodeId, Reply, Service, ServiceId, ServiceSpec, State};
+use cluster_model::volume::{Part, PartName, Volume};
+use cluster_model::{Availability, Command, NodeId, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::transfers;
 use cluster_wire::spec::{volume_spec_from_pb, volume_spec_to_pb};
 use cluster_wire::{Code, Failure};
 
-use super::ControlService;
-use crate::context::mint;
+use crate::context::Context;
 use crate::dispatch::volumes::{Measured, measure};
+use crate::ids::mint;
 use crate::lookup::{self, Member};
 
 /// A failed move is tried again after a minute where it is still wanted.
 const TROUBLE_TOLD_MS: u64 = 10 * 60 * 1000;
 
-/// Volumes as mounts of a request want them, by name.
-pub(super) type Wanted = BTreeMap<String, VolumeSpec>;
-
-impl ControlService {
-    pub(super) async fn volumes(
-        &self,
-        request: pb::ListVolumesRequest,
-    ) -> Result<pb::ListVolumesResponse, Failure> {
-        let view = self.context.read(request.stale).await?;
-        let state = &view.state;
-        let measured = match request.measured {
-            true => measure(&self.context, state).await,
-            false => BTreeMap::new(),
-        };
-        let now_ms = self.context.clock.now_ms();
-        let shown = |(name, volume)| shown(state, name, volume, &measured, now_ms);
-        let mut volumes: Vec<pb::Volume> = state.volumes().map(shown).collect();
-        volumes.extend(plain(state));
-        volumes.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(pb::ListVolumesResponse { volumes, index: view.applied_index })
-    }
-
-    pub(super) async fn new_volume(
-        &self,
-        request: pb::CreateVolumeRequest,
-    ) -> Result<pb::CreateVolumeResponse, Failure> {
-        let pb::CreateVolumeRequest { name, spec, from_node, from_path } = request;
-        let spec = volume_spec_from_pb(spec.unwrap_or_default())?;
-        let from = match from_node.as_str() {
-            "" => None,
-            text => {
-                let state = self.context.read(false).await?.state;
-                let is_folder = from_path.starts_with('/') && !from_path.contains("/../");
-                if !is_folder || spec.is_mounted() {
-                    let message =
-                        "field `from_path`: write the absolute path of a folder on that node";
-                    return Err(Failure::new(Code::InvalidField, message));
-                }
-                Some((Source { node: worker(&state, text)?, path: from_path }, mint()))
-            }
-        };
-        let at_ms = self.context.clock.now_ms();
-        self.context
-            .propose(Command::CreateVolume { name: name.clone(), spec, from, at_ms })
-            .await?;
-        tracing::info!(name, "volume created");
-        Ok(pb::CreateVolumeResponse {})
-    }
-
-    pub(super) async fn change_volume(
-        &self,
-        request: pb::UpdateVolumeRequest,
-    ) -> Result<pb::UpdateVolumeResponse, Failure> {
-        let pb::UpdateVolumeRequest { name, spec } = request;
-        let spec = volume_spec_from_pb(spec.unwrap_or_default())?;
-        self.context.propose(Command::UpdateVolume { name, spec }).await?;
-        Ok(pb::UpdateVolumeResponse {})
-    }
-
-    pub(super) async fn drop_volume(
-        &self,
-        request: pb::RemoveVolumeRequest,
-    ) -> Result<pb::RemoveVolumeResponse, Failure> {
-        let (name, at_ms) = (request.name, self.context.clock.now_ms());
-        self.refuse_plain(&name).await?;
-        self.context.propose(Command::RemoveVolume { name: name.clone(), at_ms }).await?;
-        tracing::info!(name, "volume removed with its data");
-        Ok(pb::RemoveVolumeResponse {})
-    }
-
-    pub(super) async fn relocate(
-        &self,
-        request: pb::MoveVolumeRequest,
-    ) -> Result<pb::MoveVolumeResponse, Failure> {
-        let pb::MoveVolumeRequest { volume, part, node } = request;
-        self.refuse_plain(&volume).await?;
-        let state = self.context.read(false).await?.state;
-        let part = find_part(&state, &volume, &part)?;
-        let to = match node.as_str() {
-            "" => None,
-            text => Some(worker(&state, text)?),
-        };
-        let (ticket, at_ms) = (mint(), self.context.clock.now_ms());
-        let shown = format!("{volume}/{}", part_name(&state, part));
-        if let Some(why) = to.and_then(|to| objection(&state, &volume, part, to)) {
-            return Err(Failure::new(Code::NotNow, format!("{shown} stays where it is: {why}")));
-        }
-        self.context.propose(Command::MovePart { volume, part, to, ticket, at_ms }).await?;
-        tracing::info!(part = shown, node, "a volume's data moves");
-        Ok(pb::MoveVolumeResponse { part: shown })
-    }
-
-    pub(super) async fn begin_anew(
-        &self,
-        request: pb::ResetVolumeRequest,
-    ) -> Result<pb::ResetVolumeResponse, Failure> {
-        let pb::ResetVolumeRequest { volume, part } = request;
-        self.refuse_plain(&volume).await?;
-        let state = self.context.read(false).await?.state;
-        let part = find_part(&state, &volume, &part)?;
-        let shown = format!("{volume}/{}", part_name(&state, part));
-        let at_ms = self.context.clock.now_ms();
-        self.context.propose(Command::ResetPart { volume, part, at_ms }).await?;
-        tracing::info!(part = shown, "a volume's data was given up");
-        Ok(pb::ResetVolumeResponse { part: shown })
-    }
-
-    async fn refuse_plain(&self, name: &str) -> Result<(), Failure> {
-        let state = self.context.read(false).await?.state;
-        if !state.is_plain_volume(name) {
-            return Ok(());
-        }
-        let message = format!(
-            "volume `{name}` was made by an earlier release: a folder of each node that used it, which only \
-             removing the node or the folder ends"
-        );
-        Err(Failure::new(Code::NotNow, message))
-    }
-
-    /// Writes a service with what it needs: volumes that are not there yet, and new contents of its files.
-    pub(super) async fn propose_with_needs(
-        &self,
-        command: Command,
-        wanted: Wanted,
-        contents: Vec<NewContent>,
-    ) -> Result<(u64, Reply), Failure> {
-        let is_asked = !wanted.is_empty() || !contents.is_empty();
-        // Kept no longer than that: it keeps alive what changes after it.
-        let state = self.context.raft.view().state;
-        agree(&state, &wanted)?;
-        let all = with_needs(&state, &command, wanted, contents);
-        drop(state);
-        let Some(all) = all else {
-            return self.context.propose(command).await;
-        };
-        match self.context.propose(all).await {
-            // Not before all managers know what a volume is. Until then it is a folder of each node.
-            Err(failure) if failure.code == Code::NotUnderstood && !is_asked => {
-                self.context.propose(command).await
-            }
-            done => done,
-        }
-    }
-}
-
-/// The command that writes a service together with its volumes and contents, if it has any.
-pub(super) fn with_needs(
-    state: &State,
-    command: &Command,
-    wanted: Wanted,
-    contents: Vec<NewContent>,
-) -> Option<Command> {
-    let (service, at_ms) = match command {
-        Command::CreateService { id, spec, at_ms } => {
-            (ServiceChange::Create { id: *id, spec: spec.clone() }, *at_ms)
-        }
-        Command::UpdateService { id, version, spec, at_ms, give_up } => {
-            let (id, version, spec) = (*id, *version, spec.clone());
-            (ServiceChange::Update { id, version, spec, give_up: give_up.clone() }, *at_ms)
-        }
-        Command::WriteService { service, at_ms, .. } => (service.clone(), *at_ms),
-        _ => return None,
+pub async fn list_volumes(
+    context: &Context,
+    request: pb::ListVolumesRequest,
+) -> Result<pb::ListVolumesResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let state = &view.state;
+    let measured = match request.measured {
+        true => measure(&context.dispatch.images, state).await,
+        false => BTreeMap::new(),
     };
-    let (ServiceChange::Create { spec, .. }
-    | ServiceChange::Update { spec, .. }
-    | ServiceChange::Replace { spec, .. }) = &service;
-    let is_asked = !wanted.is_empty() || !contents.is_empty();
-    if !is_asked && (!spec.task.uses_volumes() || state.suits_older_workers(&spec.task)) {
-        return None;
-    }
-    let volumes = new_volumes(spec, wanted);
-    Some(Command::WriteService { volumes, contents, service, at_ms })
+    let now_ms = context.clock.now_ms();
+    let shown = |(name, volume)| shown(state, name, volume, &measured, now_ms);
+    let mut volumes: Vec<pb::Volume> = state.volumes().map(shown).collect();
+    volumes.extend(plain(state));
+    volumes.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(pb::ListVolumesResponse { volumes, index: view.applied_index })
 }
 
-/// What a user who asked for old and new tasks beside each other should know.
-pub(super) fn doubts(state: &State, id: ServiceId) -> Option<String> {
-    let service = state.service(id)?;
-    let update = &service.spec.update;
-    let beside = update.order == Order::StartFirst || update.canary > 0;
-    (beside && state.writes_alone(service)).then(|| {
-        format!(
-            "service {}: each task is stopped before the next one starts, because both would write the same \
-             volume",
-            service.spec.name
-        )
-    })
-}
-
-/// Takes what mounts of a request say of volumes.
-pub(super) fn wanted(spec: Option<&types::ServiceSpec>) -> Result<Wanted, Failure> {
-    let container = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref());
-    let mounts = container.into_iter().flat_map(|container| &container.mounts);
-    let mut wanted = Wanted::new();
-    for (place, mount) in mounts.enumerate() {
-        let Some(volume) = &mount.volume else { continue };
-        let spec = volume_spec_from_pb(volume.clone()).map_err(|error| {
-            let message = format!("field `mounts[{place}].{}`: {}", error.field, error.problem);
-            Failure::new(Code::InvalidField, message)
-        })?;
-        wanted.insert(mount.source.clone(), spec);
-    }
-    Ok(wanted)
-}
-
-/// Nobody gets another volume than the one he described.
-fn agree(state: &State, wanted: &Wanted) -> Result<(), Failure> {
-    for (name, spec) in wanted {
-        let message = match state.volume(name) {
-            None if state.is_plain_volume(name) => "was made by an earlier release".to_owned(),
-            Some(volume) if volume.spec.per != spec.per && spec.per.is_some() => {
-                let per = volume.spec.per.unwrap_or(Per::Slot);
-                format!("is there already, with per={per}")
+pub async fn create_volume(
+    context: &Context,
+    request: pb::CreateVolumeRequest,
+) -> Result<pb::CreateVolumeResponse, Failure> {
+    let pb::CreateVolumeRequest { name, spec, from_node, from_path } = request;
+    let spec = volume_spec_from_pb(spec.unwrap_or_default())?;
+    let from = match from_node.as_str() {
+        "" => None,
+        text => {
+            let state = context.read(false).await?.state;
+            let is_folder = from_path.starts_with('/') && !from_path.contains("/../");
+            if !is_folder || spec.is_mounted() {
+                let message = "field `from_path`: write the absolute path of a folder on that node";
+                return Err(Failure::new(Code::InvalidField, message));
             }
-            // One that has grown is more than what was described, and not less.
-            Some(volume) if spec.size_bytes > volume.spec.size_bytes => {
-                "is there already, with another size".to_owned()
-            }
-            Some(volume) if volume.spec.options != spec.options => {
-                "is there already, with other options".to_owned()
-            }
-            _ => continue,
-        };
-        let message = format!("volume `{name}` {message}: leave that out, or use another name");
-        return Err(Failure::new(Code::InvalidField, message));
-    }
-    Ok(())
+            Some((Source { node: worker(&state, text)?, path: from_path }, mint()))
+        }
+    };
+    let at_ms = context.clock.now_ms();
+    context.propose(Command::CreateVolume { name: name.clone(), spec, from, at_ms }).await?;
+    tracing::info!(name, "volume created");
+    Ok(pb::CreateVolumeResponse {})
 }
 
-/// Nobody goes back to data that was removed, and finds an empty folder in its place.
-pub(super) fn refuse_lost(state: &State, id: ServiceId, to: Option<u32>) -> Result<(), Failure> {
-    let target = state.service(id).filter(|service| !service.spec.mode.is_global());
-    let found = target.and_then(|service| {
-        let to = to.or(service.previous)?;
-        Some((to, service.task_spec(to)?))
-    });
-    let Some((revision, spec)) = found else { return Ok(()) };
-    let mut lost = spec.volumes().filter(|name| state.volume(name).is_none());
-    let Some(name) = lost.find(|name| !state.is_plain_volume(name)) else { return Ok(()) };
+pub async fn update_volume(
+    context: &Context,
+    request: pb::UpdateVolumeRequest,
+) -> Result<pb::UpdateVolumeResponse, Failure> {
+    let pb::UpdateVolumeRequest { name, spec } = request;
+    let spec = volume_spec_from_pb(spec.unwrap_or_default())?;
+    context.propose(Command::UpdateVolume { name, spec }).await?;
+    Ok(pb::UpdateVolumeResponse {})
+}
+
+pub async fn remove_volume(
+    context: &Context,
+    request: pb::RemoveVolumeRequest,
+) -> Result<pb::RemoveVolumeResponse, Failure> {
+    let (name, at_ms) = (request.name, context.clock.now_ms());
+    refuse_plain(context, &name).await?;
+    context.propose(Command::RemoveVolume { name: name.clone(), at_ms }).await?;
+    tracing::info!(name, "volume removed with its data");
+    Ok(pb::RemoveVolumeResponse {})
+}
+
+pub async fn move_volume(
+    context: &Context,
+    request: pb::MoveVolumeRequest,
+) -> Result<pb::MoveVolumeResponse, Failure> {
+    let pb::MoveVolumeRequest { volume, part, node } = request;
+    refuse_plain(context, &volume).await?;
+    let state = context.read(false).await?.state;
+    let part = find_part(&state, &volume, &part)?;
+    let to = match node.as_str() {
+        "" => None,
+        text => Some(worker(&state, text)?),
+    };
+    let (ticket, at_ms) = (mint(), context.clock.now_ms());
+    let shown = format!("{volume}/{}", part_name(&state, part));
+    if let Some(why) = to.and_then(|to| objection(&state, &volume, part, to)) {
+        return Err(Failure::new(Code::NotNow, format!("{shown} stays where it is: {why}")));
+    }
+    context.propose(Command::MovePart { volume, part, to, ticket, at_ms }).await?;
+    tracing::info!(part = shown, node, "a volume's data moves");
+    Ok(pb::MoveVolumeResponse { part: shown })
+}
+
+pub async fn reset_volume(
+    context: &Context,
+    request: pb::ResetVolumeRequest,
+) -> Result<pb::ResetVolumeResponse, Failure> {
+    let pb::ResetVolumeRequest { volume, part } = request;
+    refuse_plain(context, &volume).await?;
+    let state = context.read(false).await?.state;
+    let part = find_part(&state, &volume, &part)?;
+    let shown = format!("{volume}/{}", part_name(&state, part));
+    let at_ms = context.clock.now_ms();
+    context.propose(Command::ResetPart { volume, part, at_ms }).await?;
+    tracing::info!(part = shown, "a volume's data was given up");
+    Ok(pb::ResetVolumeResponse { part: shown })
+}
+
+async fn refuse_plain(context: &Context, name: &str) -> Result<(), Failure> {
+    let state = context.read(false).await?.state;
+    if !state.is_plain_volume(name) {
+        return Ok(());
+    }
     let message = format!(
-        "revision {revision} used volume `{name}`, which is gone with its data; to begin with an empty one, \
-         run `clusterctl volume create {name}`, with --per and --size as it had them, and roll back again"
+        "volume `{name}` was made by an earlier release: a folder of each node that used it, which only \
+         removing the node or the folder ends"
     );
     Err(Failure::new(Code::NotNow, message))
-}
-
-fn new_volumes(spec: &ServiceSpec, mut wanted: Wanted) -> Vec<NewVolume> {
-    let mut volumes: Vec<NewVolume> = Vec::new();
-    for name in spec.task.volumes() {
-        if volumes.iter().any(|new| new.name == name) {
-            continue;
-        }
-        let mut volume = wanted.remove(name).unwrap_or_default();
-        if spec.mode.is_global() && volume.per.is_none() && !volume.is_mounted() {
-            volume.per = Some(Per::Node);
-        }
-        volumes.push(NewVolume { name: name.to_owned(), spec: volume });
-    }
-    volumes
 }
 
 fn worker(state: &State, text: &str) -> Result<NodeId, Failure> {

@@ -2,7 +2,8 @@
 
 use cluster_daemon::OnError;
 use cluster_model::{ServiceId, Task};
-use cluster_pb::control::v1::WatchServiceResponse;
+use cluster_pb::control::v1::{WatchServiceRequest, WatchServiceResponse};
+use cluster_raft::View;
 use cluster_wire::{Failure, object};
 use futures::Stream;
 use tokio::sync::mpsc;
@@ -12,21 +13,20 @@ use tonic::Status;
 use super::task::Shown;
 use crate::context::Context;
 use crate::lookup;
-use cluster_raft::View;
 
 /// Views a slow reader may lag behind; each supersedes the one before, so few are enough.
 const QUEUE: usize = 4;
 /// Tasks sent of one service; the counts on the service object are always of all of them.
 const TASKS_MAX: usize = 2000;
 
-pub async fn service(
+pub async fn watch_service(
     context: &Context,
-    text: &str,
+    request: WatchServiceRequest,
 ) -> Result<impl Stream<Item = Result<WatchServiceResponse, Status>> + use<>, Failure> {
     // Subscribed first, read second: a change in between wakes the first wait.
     let mut feed = context.raft.feed();
     let view = context.read(false).await?;
-    let id = lookup::service(&view.state, text)?.id;
+    let id = lookup::service(&view.state, &request.service)?.id;
     let (sender, receiver) = mpsc::channel(QUEUE);
     let (raft, clock) = (context.raft.clone(), context.clock.clone());
     let following = async move {

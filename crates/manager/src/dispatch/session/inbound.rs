@@ -1,6 +1,7 @@
 //! What a worker says: heartbeats, acknowledgements and reports. Nothing here waits for anything
 //! but the worker, so a heartbeat is never kept waiting.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant as Moment};
 
 use cluster_model::{Command, NodeDescription, NodeState, State};
@@ -16,8 +17,8 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Streaming;
 
 use super::{Sender, Who};
-use crate::context::Context;
-use crate::dispatch::{images, reports, volumes};
+use crate::dispatch::{Dispatch, images, reports, volumes};
+use crate::store;
 
 /// Reports of one worker that may wait for their commit.
 const REPORTS_PENDING_MAX: usize = 64;
@@ -30,7 +31,7 @@ const READY_RETRY: Duration = Duration::from_millis(500);
 type Recorded = BoxFuture<'static, Result<u64, Failure>>;
 
 pub(super) struct Inbound<'a> {
-    context: &'a Context,
+    dispatch: &'a Arc<Dispatch>,
     who: Who,
     description: NodeDescription,
     /// When the node was last proposed as ready.
@@ -49,14 +50,14 @@ pub(super) struct Inbound<'a> {
 
 impl<'a> Inbound<'a> {
     pub fn new(
-        context: &'a Context,
+        dispatch: &'a Arc<Dispatch>,
         who: Who,
         description: NodeDescription,
         reported: watch::Sender<u64>,
         out: Sender,
     ) -> Self {
         Self {
-            context,
+            dispatch,
             who,
             description,
             declared: None,
@@ -75,7 +76,7 @@ impl<'a> Inbound<'a> {
         tokio::pin!(silence);
         // In order: a number stands for all reports before it.
         let mut recorded: FuturesOrdered<Recorded> = FuturesOrdered::new();
-        let mut contact = self.context.dispatch.contact.watch();
+        let mut contact = self.dispatch.contact.watch();
         loop {
             tokio::select! {
                 message = messages.message() => match message {
@@ -116,8 +117,8 @@ impl<'a> Inbound<'a> {
 
     /// Whether the session may go on, and until when without another word.
     fn look(&mut self) -> Result<Instant, Failure> {
-        let context = self.context;
-        context.raft.look(|view| {
+        let dispatch = self.dispatch;
+        dispatch.raft.look(|view| {
             self.declare_ready(&view.state)?;
             Ok(self.silence_limit(&view.state))
         })
@@ -140,12 +141,12 @@ impl<'a> Inbound<'a> {
             return Ok(());
         }
         self.declared = Some(Instant::now());
-        let (context, id) = (self.context.clone(), self.who.node);
+        let (dispatch, id) = (self.dispatch.clone(), self.who.node);
         let description = Box::new(self.description.clone());
         self.declaring = Some(Box::pin(async move {
-            let at_ms = context.clock.now_ms();
+            let at_ms = dispatch.clock.now_ms();
             let command = Command::NodeReady { id, description, at_ms };
-            if let Err(failure) = context.propose(command).await {
+            if let Err(failure) = store::propose(&dispatch.raft, command).await {
                 tracing::warn!(node_id = %id, reason = %failure, "could not record a node as ready");
             }
         }));
@@ -158,7 +159,7 @@ impl<'a> Inbound<'a> {
         message: pb::WorkerMessage,
         pending: usize,
     ) -> Result<Option<Recorded>, Failure> {
-        let (hearing, node) = (&self.context.dispatch.hearing, self.who.node);
+        let (hearing, node) = (&self.dispatch.hearing, self.who.node);
         match message.item {
             Some(In::Acknowledge(acknowledge)) => {
                 hearing.acknowledged(node, acknowledge.endpoints_version);
@@ -179,16 +180,18 @@ impl<'a> Inbound<'a> {
             }
             Some(In::ImageReply(reply)) => {
                 hearing.heard(node);
-                self.context.dispatch.images.answered(node, reply);
+                self.dispatch.images.answered(node, reply);
             }
             Some(In::VolumeReport(report)) => {
                 hearing.heard(node);
-                let context = self.context.clone();
-                tokio::spawn(async move { volumes::record(&context, node, report).await });
+                let dispatch = self.dispatch.clone();
+                tokio::spawn(async move {
+                    volumes::record(&dispatch.raft, &dispatch.clock, node, report).await
+                });
             }
             Some(In::KeptImagesWanted(_)) => {
                 hearing.heard(node);
-                let kept = images::kept(&self.context.raft.view().state);
+                let kept = images::kept(&self.dispatch.raft.view().state);
                 // A worker that does not read asks again.
                 let item = Some(Out::KeptImages(kept));
                 let _ = self.out.try_send(Ok(pb::ManagerMessage { item }));
@@ -220,14 +223,14 @@ impl<'a> Inbound<'a> {
         }
         let mut reports =
             report.tasks.into_iter().map(wire::report_from_pb).collect::<Result<Vec<_>, _>>()?;
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = self.dispatch.clock.now_ms();
         self.behind_ms = behind(self.behind_ms, report.now_ms, now_ms);
         for told in &mut reports {
             told.at_ms = in_cluster_time(told.at_ms, self.behind_ms);
         }
-        let (context, node) = (self.context.clone(), self.who.node);
+        let (dispatch, node) = (self.dispatch.clone(), self.who.node);
         Ok(Box::pin(async move {
-            reports::record(&context, node, reports).await?;
+            reports::record(&dispatch.reports, node, reports).await?;
             Ok(report.sequence)
         }))
     }

@@ -9,6 +9,7 @@ use cluster_model::understanding::KNOWS_VOLUMES;
 use cluster_model::{Desired, Service, ServiceId, State, StatusReport, Task, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
+use cluster_raft::View;
 use cluster_wire::held::{self, Held};
 use cluster_wire::spec::task_spec_to_pb;
 use cluster_wire::{Code, Failure, dispatch as wire};
@@ -18,10 +19,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::receipts::Receipts;
 use super::{Abilities, SEND_TIMEOUT, Sender, Who, older};
-use crate::context::Context;
+use crate::dispatch::endpoints::Delta;
 use crate::dispatch::table::Mailbox;
-use crate::dispatch::{files, images, networks, reports, volumes};
-use cluster_raft::View;
+use crate::dispatch::{Dispatch, images, networks, reports, secrets, volumes};
 
 /// Assignments in one message.
 const ASSIGNMENTS_MAX: usize = 500;
@@ -31,7 +31,7 @@ const MESSAGE_BYTES: usize = 1024 * 1024;
 type Revision = (ServiceId, u32);
 
 pub(super) struct Outbound<'a> {
-    context: &'a Context,
+    dispatch: &'a Dispatch,
     who: Who,
     mailbox: Arc<Mailbox>,
     out: Sender,
@@ -45,7 +45,7 @@ pub(super) struct Outbound<'a> {
     /// The logins for registries that the worker has.
     logins: pb::Logins,
     /// Secrets and configs that the worker has.
-    files: BTreeSet<files::FileKey>,
+    secrets: BTreeSet<secrets::FileKey>,
     /// What it has to do for volumes, as last told.
     volume_work: Option<pb::VolumeWork>,
     /// The withdrawn version that was told last.
@@ -63,14 +63,14 @@ pub(super) struct Outbound<'a> {
 
 impl<'a> Outbound<'a> {
     pub fn new(
-        context: &'a Context,
+        dispatch: &'a Dispatch,
         who: Who,
         mailbox: Arc<Mailbox>,
         out: Sender,
         abilities: Abilities,
     ) -> Self {
         Self {
-            context,
+            dispatch,
             who,
             mailbox,
             out,
@@ -79,7 +79,7 @@ impl<'a> Outbound<'a> {
             managers: Vec::new(),
             trust: None,
             logins: pb::Logins::default(),
-            files: BTreeSet::new(),
+            secrets: BTreeSet::new(),
             volume_work: None,
             withdrawn: 0,
             awaited: BTreeSet::new(),
@@ -93,11 +93,11 @@ impl<'a> Outbound<'a> {
     pub async fn run(
         mut self,
         held: Vec<u8>,
-        mut endpoints: broadcast::Receiver<Arc<Vec<pb::Endpoints>>>,
+        mut endpoints: broadcast::Receiver<Delta>,
         mut recorded: watch::Receiver<u64>,
         mut requests: mpsc::Receiver<Out>,
     ) -> Result<(), Failure> {
-        let mut withdrawn = self.context.dispatch.withdrawn.subscribe();
+        let mut withdrawn = self.dispatch.endpoints.watch_withdrawn();
         Box::pin(self.begin(held)).await?;
         loop {
             tokio::select! {
@@ -105,7 +105,7 @@ impl<'a> Outbound<'a> {
                 delta = endpoints.recv() => match delta {
                     Ok(delta) => self.endpoints((*delta).clone()).await?,
                     Err(broadcast::error::RecvError::Lagged(_)) => {
-                        let all = self.context.dispatch.full_endpoints();
+                        let all = self.dispatch.endpoints.full();
                         self.endpoints(all).await?;
                     }
                     Err(broadcast::error::RecvError::Closed) => return Ok(()),
@@ -118,7 +118,7 @@ impl<'a> Outbound<'a> {
                 changed = recorded.changed() => {
                     if changed.is_err() { return Ok(()) }
                     let sequence = *recorded.borrow_and_update();
-                    let sessions = self.context.dispatch.endpoints.receiver_count();
+                    let sessions = self.dispatch.endpoints.subscribers();
                     if self.receipts.recorded(sequence, Instant::now(), sessions) {
                         self.acknowledge().await?;
                     }
@@ -134,18 +134,18 @@ impl<'a> Outbound<'a> {
     /// All that the worker has to know first.
     async fn begin(&mut self, held: Vec<u8>) -> Result<(), Failure> {
         let stopping = |_| Failure::new(Code::Stopping, "this manager is stopping");
-        let _turn = self.context.dispatch.openings.acquire().await.map_err(stopping)?;
+        let _turn = self.dispatch.openings.acquire().await.map_err(stopping)?;
         // Taken now: one that is kept keeps alive what changes after it.
-        let view = self.context.raft.view();
+        let view = self.dispatch.raft.view();
         self.welcome(&view.state).await?;
         self.managers(&view.state).await?;
         self.trust(&view.state).await?;
         self.logins(&view.state).await?;
         self.full_set(&view, &held).await?;
         self.volume_work(&view.state).await?;
-        self.endpoints(self.context.dispatch.full_endpoints()).await?;
+        self.endpoints(self.dispatch.endpoints.full()).await?;
         // What was reached before this session is news to its worker.
-        let version = *self.context.dispatch.withdrawn.borrow();
+        let version = self.dispatch.endpoints.withdrawn();
         self.tell_withdrawn(version).await
     }
 
@@ -156,7 +156,7 @@ impl<'a> Outbound<'a> {
 
     /// Says that versions of endpoints are followed everywhere, as far as a task here waits for that.
     async fn withdrawn(&mut self) -> Result<(), Failure> {
-        let version = *self.context.dispatch.withdrawn.borrow();
+        let version = self.dispatch.endpoints.withdrawn();
         if self.awaited.first().is_none_or(|awaited| *awaited > version) {
             return Ok(());
         }
@@ -179,7 +179,7 @@ impl<'a> Outbound<'a> {
             lease_ms: cluster.lease_ms,
             node_name: name,
             session_id: TaskId(self.mailbox.session).to_string(),
-            now_ms: self.context.clock.date_ms(),
+            now_ms: self.dispatch.clock.date_ms(),
         }))
         .await
     }
@@ -239,11 +239,11 @@ impl<'a> Outbound<'a> {
     }
 
     /// Hands the worker the secrets and configs of the tasks that the next message tells it to run.
-    async fn files(&mut self, state: &State) -> Result<(), Failure> {
+    async fn secrets(&mut self, state: &State) -> Result<(), Failure> {
         let live = self.told.iter().filter(|(_, held)| held.desired < Desired::Shutdown);
         let live = live.map(|(id, _)| *id);
-        let used = files::of_tasks(state, self.who.node, live, &self.files);
-        self.files = used.keys().copied().collect();
+        let used = secrets::of_tasks(state, self.who.node, live, &self.secrets);
+        self.secrets = used.keys().copied().collect();
         let new = used.into_iter().filter_map(|(key, content)| Some((key, content?)));
         for ((file, version, task), content) in new {
             let task_id = task.map(|task| task.to_string()).unwrap_or_default();
@@ -257,7 +257,7 @@ impl<'a> Outbound<'a> {
     async fn changed(&mut self) -> Result<(), Failure> {
         // Taken first and looked at second: what changes in between is looked at twice.
         let dirty = self.mailbox.take_dirty();
-        let view = self.context.raft.view();
+        let view = self.dispatch.raft.view();
         self.who.standing(&view.state)?;
         self.managers(&view.state).await?;
         self.trust(&view.state).await?;
@@ -280,7 +280,7 @@ impl<'a> Outbound<'a> {
         if tasks.is_empty() && removed.is_empty() {
             return Ok(());
         }
-        self.files(&view.state).await?;
+        self.secrets(&view.state).await?;
         self.assignments(&view, false, tasks, removed).await?;
         self.withdrawn().await
     }
@@ -288,7 +288,7 @@ impl<'a> Outbound<'a> {
     /// All that the worker should run; it need not hear that again if it is what it holds.
     async fn full_set(&mut self, view: &View, digest: &[u8]) -> Result<(), Failure> {
         if !digest.is_empty() && self.is_held(&view.state, digest) {
-            self.files(&view.state).await?;
+            self.secrets(&view.state).await?;
             self.sequence += 1;
             let (term, version, sequence) = (view.term, view.applied_index, self.sequence);
             let as_held =
@@ -298,7 +298,7 @@ impl<'a> Outbound<'a> {
         let tasks = view.state.tasks_of_node(self.who.node);
         let tasks = tasks.filter_map(|task| self.assignment(&view.state, task)).collect();
         self.refuse().await?;
-        self.files(&view.state).await?;
+        self.secrets(&view.state).await?;
         self.assignments(view, true, tasks, Vec::new()).await
     }
 
@@ -321,7 +321,7 @@ impl<'a> Outbound<'a> {
     fn assignment(&mut self, state: &State, task: &Task) -> Option<pb::Assignment> {
         let service = state.service(task.service)?;
         if older::is_withheld(state, service, task, self.abilities.understands) {
-            self.refusals.extend(older::refusal(task, self.context.clock.now_ms()));
+            self.refusals.extend(older::refusal(task, self.dispatch.clock.now_ms()));
             return None;
         }
         let held = Held::of(service, task);
@@ -348,7 +348,7 @@ impl<'a> Outbound<'a> {
     async fn refuse(&mut self) -> Result<(), Failure> {
         match std::mem::take(&mut self.refusals) {
             refusals if refusals.is_empty() => Ok(()),
-            refusals => reports::record(self.context, self.who.node, refusals).await,
+            refusals => reports::record(&self.dispatch.reports, self.who.node, refusals).await,
         }
     }
 

@@ -12,13 +12,13 @@ use cluster_archive::state_hash;
 use cluster_daemon::{date_ms, fsx};
 use cluster_identity::{Ca, DEFAULT_VALIDITY, Role, SecretPem, Subject, now_unix};
 use cluster_model::Manager;
+use cluster_raft::offline;
 use serde::{Deserialize, Serialize};
 
 use super::source::Source;
 use crate::credentials::ADMIN_CONTEXT;
 use crate::credentials::keys::KeyStore;
 use crate::lifecycle::raft_dir;
-use cluster_raft::offline;
 
 const MAKING: &str = "recovering";
 const MADE: &str = "recovered";
@@ -84,7 +84,7 @@ pub fn found(data_dir: &Path, source: &Source) -> anyhow::Result<()> {
     keys.store_identity(&issue(Role::Manager, node_id.to_string())?)?;
     // Where copies of the old file were shut out, another id would be, too.
     let shared = state.shared_admin().map(|shared| shared.id);
-    let admin = shared.unwrap_or_else(|| cluster_model::NodeId(crate::context::mint()));
+    let admin = shared.unwrap_or_else(|| cluster_model::NodeId(crate::ids::mint()));
     let admin = issue(Role::Admin, admin.to_string())?;
     let context = making.join(ADMIN_CONTEXT);
     cluster_identity::Context::new(&cluster.name, vec![manager.address.clone()], &admin)

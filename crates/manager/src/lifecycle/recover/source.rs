@@ -9,11 +9,11 @@ use cluster_archive::{Member, state_hash};
 use cluster_daemon::date_ms;
 use cluster_identity::{Identity, Role, UnlockKey};
 use cluster_model::{ClusterId, Manager, NodeId, State};
+use cluster_raft::RaftNode;
 
 use crate::cli::Recover;
-use crate::context::mint;
+use crate::ids::mint;
 use crate::lifecycle::{raft_dir, unlock};
-use cluster_raft::RaftNode;
 use cluster_raft::disk::OsDisk;
 use cluster_raft::offline::{self, Beginning};
 

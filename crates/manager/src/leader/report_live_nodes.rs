@@ -33,7 +33,7 @@ pub async fn run(context: Context, leader_address: String) -> anyhow::Result<()>
 
 /// Speaks and listens beside each other, so that neither side waits for the other to read.
 async fn tell(context: &Context, leader_address: &str) -> anyhow::Result<()> {
-    let mut client = context.peer(leader_address)?;
+    let mut client = context.peers.shared(leader_address)?;
     let (sender, receiver) = mpsc::channel(QUEUE);
     let listen = async {
         let mut answers = client.hear(ReceiverStream::new(receiver)).await?.into_inner();
@@ -42,7 +42,7 @@ async fn tell(context: &Context, leader_address: &str) -> anyhow::Result<()> {
             context.dispatch.contact.confirm();
             let heard = heard?;
             time.take(heard.now_ms);
-            context.dispatch.raise_withdrawn(heard.withdrawn_version);
+            context.dispatch.endpoints.raise_withdrawn(heard.withdrawn_version);
         }
         anyhow::bail!("the stream ended")
     };
@@ -63,7 +63,7 @@ async fn speak(context: &Context, sender: mpsc::Sender<HeardNodes>) -> anyhow::R
         let mut rest = digest.as_slice();
         loop {
             let (nodes, more) = rest.split_at(rest.len().min(NODES_MAX));
-            let manager = Some(context.wellbeing());
+            let manager = Some(context.own_wellbeing());
             sender.send(HeardNodes { nodes: nodes.to_vec(), manager }).await?;
             if more.is_empty() {
                 break;

@@ -1,4 +1,4 @@
-//! The dispatcher's gRPC service.
+//! The API for workers; `crate::dispatch` does the work.
 
 use std::pin::Pin;
 
@@ -11,9 +11,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{archives, session};
 use crate::access::node_of;
 use crate::context::Context;
+use crate::dispatch::{archives, session};
 
 pub struct DispatcherService {
     pub context: Context,
@@ -31,7 +31,8 @@ impl Dispatcher for DispatcherService {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let node = node_of(&request)?;
         let (sender, receiver) = mpsc::channel(session::QUEUE);
-        let session = session::run(self.context.clone(), node, request.into_inner(), sender);
+        let session =
+            session::run(self.context.dispatch.clone(), node, request.into_inner(), sender);
         self.context.dispatch.calls.spawn("session", OnError::Log, session);
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
@@ -50,7 +51,7 @@ impl Dispatcher for DispatcherService {
         request: Request<pb::FetchArchiveRequest>,
     ) -> Result<Response<Self::FetchArchiveStream>, Status> {
         let id = request.into_inner().archive_id;
-        Ok(Response::new(archives::open_anywhere(&self.context, &id).await?))
+        Ok(Response::new(self.context.dispatch.archives.open_anywhere(&id).await?))
     }
 
     async fn serve_exec(

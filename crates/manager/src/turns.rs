@@ -1,7 +1,7 @@
 //! Long computations for users come in turns, so that hundreds of them at once cannot take the
 //! processor from the planner, which shares their threads.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_wire::{Code, Failure};
@@ -10,6 +10,29 @@ use tokio::sync::Semaphore;
 /// How long a computation waits for its turn.
 const TURN_MAX: Duration = Duration::from_secs(5);
 
+/// What limits the expensive requests of one manager.
+pub struct Computations {
+    /// Each plans on a copy of the whole state.
+    pub forecasts: Turns,
+    /// Each looks at all nodes for each of up to 200 slots.
+    pub explanations: Turns,
+    /// Snapshots and hashes: each encodes the whole state.
+    pub encodings: Arc<Semaphore>,
+    /// The last hash of the state, after its index.
+    pub state_hash: Mutex<Option<(u64, String)>>,
+}
+
+impl Default for Computations {
+    fn default() -> Self {
+        Self {
+            forecasts: Turns::of("dry runs"),
+            explanations: Turns::of("explanations"),
+            encodings: Arc::new(Semaphore::new(1)),
+            state_hash: Mutex::default(),
+        }
+    }
+}
+
 pub struct Turns {
     /// What is computed, for people.
     what: &'static str,
@@ -17,7 +40,7 @@ pub struct Turns {
 }
 
 impl Turns {
-    pub fn of(what: &'static str) -> Self {
+    fn of(what: &'static str) -> Self {
         Self { what, turn: Arc::new(Semaphore::new(1)) }
     }
 

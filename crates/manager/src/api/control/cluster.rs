@@ -1,0 +1,154 @@
+//! The cluster as a whole: its summary, its settings and its join tokens.
+
+use cluster_daemon::{chain, lock};
+use cluster_identity::{CaDigest, JoinSecret, JoinToken, Role};
+use cluster_model::cluster::Secret;
+use cluster_model::{Command, NodeState, Upkeep};
+use cluster_pb::control::v1 as pb;
+use cluster_planner::storm;
+use cluster_raft::View;
+use cluster_wire::{Code, Failure, spec};
+
+use super::managers::list_managers;
+use crate::context::Context;
+use crate::lookup;
+
+/// Snapshots that are kept when the user sets only their period.
+const KEEP_DEFAULT: u32 = 10;
+
+pub async fn get_cluster(
+    context: &Context,
+    request: pb::GetClusterRequest,
+) -> Result<pb::GetClusterResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let state = &view.state;
+    let cluster = lookup::cluster(state)?;
+    let leadership = context.raft.leadership().borrow().clone();
+    let listed = list_managers(context, pb::ListManagersRequest { stale: request.stale }).await?;
+    let state_hash = match request.state_hash {
+        true => state_hash(context, &view).await?,
+        false => String::new(),
+    };
+    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    Ok(pb::GetClusterResponse {
+        id: cluster.id.to_string(),
+        name: cluster.name.clone(),
+        created_at_ms: cluster.created_at_ms,
+        managers: listed.managers,
+        term: leadership.term,
+        index: view.applied_index,
+        heartbeat_period_ms: cluster.heartbeat_period_ms,
+        lease_ms: cluster.lease_ms,
+        services: count(state.services().filter(|service| !service.removed).count()),
+        tasks: count(state.task_count()),
+        workers_ready: count(state.nodes().filter(|n| n.state == NodeState::Ready).count()),
+        workers: count(state.node_count()),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        strategy: spec::strategy_to_str(cluster.strategy).to_owned(),
+        object_version: cluster.version,
+        storm: storm::assess(state, context.clock.now_ms())
+            .map(|storm| storm.text)
+            .unwrap_or_default(),
+        state_hash,
+        replace_dead_managers_after_ms: cluster.upkeep.replace_dead_after_ms,
+        snapshot_every_ms: cluster.upkeep.snapshot_every_ms,
+        snapshot_keep: cluster.upkeep.snapshot_keep,
+        warnings: listed.warnings,
+    })
+}
+
+pub async fn update_cluster(
+    context: &Context,
+    request: pb::UpdateClusterRequest,
+) -> Result<pb::UpdateClusterResponse, Failure> {
+    let strategy = match request.strategy.as_str() {
+        "" => None,
+        text => Some(spec::strategy_from_str(text).map_err(Failure::from)?),
+    };
+    let view = context.read(false).await?;
+    let present = lookup::cluster(&view.state)?.upkeep;
+    let every_ms = request.snapshot_every_ms.unwrap_or(present.snapshot_every_ms);
+    let keep = match request.snapshot_keep {
+        Some(keep) => keep,
+        None if present.snapshot_keep == 0 && every_ms > 0 => KEEP_DEFAULT,
+        None => present.snapshot_keep,
+    };
+    let upkeep = Upkeep {
+        replace_dead_after_ms: request
+            .replace_dead_managers_after_ms
+            .unwrap_or(present.replace_dead_after_ms),
+        snapshot_every_ms: every_ms,
+        snapshot_keep: keep,
+    };
+    // Before anything is changed: one wrong setting changes none.
+    upkeep.check().map_err(Failure::from)?;
+    let mut version = request.version;
+    if let Some(strategy) = strategy {
+        (version, _) = context.propose(Command::UpdateCluster { version, strategy }).await?;
+        tracing::info!(strategy = request.strategy, "cluster updated");
+    }
+    if upkeep != present {
+        context.propose(Command::UpdateUpkeep { version, upkeep }).await?;
+        tracing::info!(?upkeep, "cluster updated");
+    }
+    Ok(pb::UpdateClusterResponse {})
+}
+
+pub async fn get_token(
+    context: &Context,
+    request: pb::GetTokenRequest,
+) -> Result<pb::GetTokenResponse, Failure> {
+    let role = match request.role.as_str() {
+        "worker" => Role::Worker,
+        "manager" => Role::Manager,
+        _ => {
+            return Err(Failure::new(Code::InvalidField, "field `role`: use worker or manager"));
+        }
+    };
+    if request.rotate {
+        let fresh =
+            JoinSecret::generate().map_err(|error| Failure::new(Code::Internal, chain(&error)))?;
+        let secret = Secret::new(fresh.expose());
+        let command = match role {
+            Role::Manager => Command::SetManagerToken(secret),
+            _ => Command::SetWorkerToken(secret),
+        };
+        context.propose(command).await?;
+        tracing::info!(%role, "join token rotated");
+    }
+    let view = context.read(false).await?;
+    let cluster = lookup::cluster(&view.state)?;
+    let stored = match role {
+        Role::Manager => &cluster.manager_token,
+        _ => &cluster.worker_token,
+    };
+    let internal = |error: &dyn std::error::Error| Failure::new(Code::Internal, chain(error));
+    let token = JoinToken {
+        role,
+        ca_digest: CaDigest::of_pem(&cluster.ca_certificate).map_err(|e| internal(&e))?,
+        secret: JoinSecret::parse(stored.expose()).map_err(|e| internal(&e))?,
+    };
+    Ok(pb::GetTokenResponse { token: token.to_string() })
+}
+
+/// The state's hash, computed once for each index and one at a time.
+async fn state_hash(context: &Context, view: &View) -> Result<String, Failure> {
+    let known = || {
+        let hashed = lock(&context.computations.state_hash);
+        hashed.as_ref().filter(|(at, _)| *at == view.applied_index).map(|(_, hash)| hash.clone())
+    };
+    if let Some(hash) = known() {
+        return Ok(hash);
+    }
+    let internal = |text: String| Failure::new(Code::Internal, text);
+    let permit = context.computations.encodings.clone().acquire_owned().await;
+    let _permit = permit.map_err(|error| internal(error.to_string()))?;
+    let state = view.state.clone();
+    let hashing = cluster_daemon::blocking(move || cluster_archive::state_hash(&state));
+    let hash = hashing
+        .await
+        .map_err(|error| internal(error.to_string()))?
+        .map_err(|error| internal(chain(&error)))?;
+    *lock(&context.computations.state_hash) = Some((view.applied_index, hash.clone()));
+    Ok(hash)
+}

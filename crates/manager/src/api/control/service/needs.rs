@@ -1,0 +1,156 @@
+//! What is written in one command with a service: volumes that do not exist yet, and new contents of its secrets
+//! and configs.
+
+use std::collections::BTreeMap;
+
+use cluster_model::command::{NewContent, NewVolume, ServiceChange};
+use cluster_model::spec::Order;
+use cluster_model::volume::{Per, VolumeSpec};
+use cluster_model::{Command, Reply, ServiceId, ServiceSpec, State};
+use cluster_pb::types::v1 as types;
+use cluster_wire::spec::volume_spec_from_pb;
+use cluster_wire::{Code, Failure};
+
+use crate::context::Context;
+
+/// Volumes by name, as the mounts of a request describe them.
+pub type VolumeSpecs = BTreeMap<String, VolumeSpec>;
+
+pub fn volumes_of(spec: Option<&types::ServiceSpec>) -> Result<VolumeSpecs, Failure> {
+    let container = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref());
+    let mounts = container.into_iter().flat_map(|container| &container.mounts);
+    let mut wanted = VolumeSpecs::new();
+    for (place, mount) in mounts.enumerate() {
+        let Some(volume) = &mount.volume else { continue };
+        let spec = volume_spec_from_pb(volume.clone()).map_err(|error| {
+            let message = format!("field `mounts[{place}].{}`: {}", error.field, error.problem);
+            Failure::new(Code::InvalidField, message)
+        })?;
+        wanted.insert(mount.source.clone(), spec);
+    }
+    Ok(wanted)
+}
+
+/// Proposes a service together with what it needs.
+pub async fn propose(
+    context: &Context,
+    command: Command,
+    wanted: VolumeSpecs,
+    contents: Vec<NewContent>,
+) -> Result<(u64, Reply), Failure> {
+    let is_asked = !wanted.is_empty() || !contents.is_empty();
+    // Dropped before the proposal: a held state keeps replaced objects in memory.
+    let state = context.raft.view().state;
+    refuse_mismatch(&state, &wanted)?;
+    let all = with_needs(&state, &command, wanted, contents);
+    drop(state);
+    let Some(all) = all else {
+        return context.propose(command).await;
+    };
+    match context.propose(all).await {
+        // While a manager runs 0.1.0, a volume is a plain folder on each node.
+        Err(failure) if failure.code == Code::NotUnderstood && !is_asked => {
+            context.propose(command).await
+        }
+        done => done,
+    }
+}
+
+/// The command that writes a service together with its volumes and contents, if it has any.
+pub fn with_needs(
+    state: &State,
+    command: &Command,
+    wanted: VolumeSpecs,
+    contents: Vec<NewContent>,
+) -> Option<Command> {
+    let (service, at_ms) = match command {
+        Command::CreateService { id, spec, at_ms } => {
+            (ServiceChange::Create { id: *id, spec: spec.clone() }, *at_ms)
+        }
+        Command::UpdateService { id, version, spec, at_ms, give_up } => {
+            let (id, version, spec) = (*id, *version, spec.clone());
+            (ServiceChange::Update { id, version, spec, give_up: give_up.clone() }, *at_ms)
+        }
+        Command::WriteService { service, at_ms, .. } => (service.clone(), *at_ms),
+        _ => return None,
+    };
+    let (ServiceChange::Create { spec, .. }
+    | ServiceChange::Update { spec, .. }
+    | ServiceChange::Replace { spec, .. }) = &service;
+    let is_asked = !wanted.is_empty() || !contents.is_empty();
+    if !is_asked && (!spec.task.uses_volumes() || state.suits_older_workers(&spec.task)) {
+        return None;
+    }
+    let volumes = new_volumes(spec, wanted);
+    Some(Command::WriteService { volumes, contents, service, at_ms })
+}
+
+fn new_volumes(spec: &ServiceSpec, mut wanted: VolumeSpecs) -> Vec<NewVolume> {
+    let mut volumes: Vec<NewVolume> = Vec::new();
+    for name in spec.task.volumes() {
+        if volumes.iter().any(|new| new.name == name) {
+            continue;
+        }
+        let mut volume = wanted.remove(name).unwrap_or_default();
+        if spec.mode.is_global() && volume.per.is_none() && !volume.is_mounted() {
+            volume.per = Some(Per::Node);
+        }
+        volumes.push(NewVolume { name: name.to_owned(), spec: volume });
+    }
+    volumes
+}
+
+/// An existing volume must match what the mount describes.
+fn refuse_mismatch(state: &State, wanted: &VolumeSpecs) -> Result<(), Failure> {
+    for (name, spec) in wanted {
+        let message = match state.volume(name) {
+            None if state.is_plain_volume(name) => "was made by an earlier release".to_owned(),
+            Some(volume) if volume.spec.per != spec.per && spec.per.is_some() => {
+                let per = volume.spec.per.unwrap_or(Per::Slot);
+                format!("is there already, with per={per}")
+            }
+            // One that has grown is more than what was described, and not less.
+            Some(volume) if spec.size_bytes > volume.spec.size_bytes => {
+                "is there already, with another size".to_owned()
+            }
+            Some(volume) if volume.spec.options != spec.options => {
+                "is there already, with other options".to_owned()
+            }
+            _ => continue,
+        };
+        let message = format!("volume `{name}` {message}: leave that out, or use another name");
+        return Err(Failure::new(Code::InvalidField, message));
+    }
+    Ok(())
+}
+
+/// Warns a user who asked for old and new tasks side by side, where a volume forbids that.
+pub fn order_warning(state: &State, id: ServiceId) -> Option<String> {
+    let service = state.service(id)?;
+    let update = &service.spec.update;
+    let beside = update.order == Order::StartFirst || update.canary > 0;
+    (beside && state.writes_alone(service)).then(|| {
+        format!(
+            "service {}: each task is stopped before the next one starts, because both would write the same \
+             volume",
+            service.spec.name
+        )
+    })
+}
+
+/// A rollback must not silently put an empty folder in the place of a removed volume.
+pub fn refuse_lost_volumes(state: &State, id: ServiceId, to: Option<u32>) -> Result<(), Failure> {
+    let target = state.service(id).filter(|service| !service.spec.mode.is_global());
+    let found = target.and_then(|service| {
+        let to = to.or(service.previous)?;
+        Some((to, service.task_spec(to)?))
+    });
+    let Some((revision, spec)) = found else { return Ok(()) };
+    let mut lost = spec.volumes().filter(|name| state.volume(name).is_none());
+    let Some(name) = lost.find(|name| !state.is_plain_volume(name)) else { return Ok(()) };
+    let message = format!(
+        "revision {revision} used volume `{name}`, which is gone with its data; to begin with an empty one, \
+         run `clusterctl volume create {name}`, with --per and --size as it had them, and roll back again"
+    );
+    Err(Failure::new(Code::NotNow, message))
+}
