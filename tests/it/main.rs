@@ -14,6 +14,7 @@ mod images;
 mod joining;
 mod machines;
 mod managers;
+mod manual;
 mod modes;
 mod names;
 mod partitions;
