@@ -2,7 +2,7 @@
 //! does. None may panic, hang, or take memory out of proportion; many hold stronger properties,
 //! such as that what reads is written to what reads the same.
 //!
-//! `libfuzzer` wraps each of them for libFuzzer and is built by `cargo xtask fuzz` with flags of its
+//! `main.rs` runs one of them under libFuzzer; `cargo xtask fuzz` builds it with flags of its
 //! own. The test of this crate, part of the default test command, gives every kept input to them,
 //! so that what was fixed stays fixed where no fuzzer runs.
 //!
@@ -21,7 +21,7 @@ pub use memory::{Bounded, LARGEST};
 
 /// A parser under test.
 pub struct Target {
-    /// Also the name of its corpus folder and its binary.
+    /// Also the name of its corpus folder.
     pub name: &'static str,
     /// What outside input it reads, for people.
     pub reads: &'static str,

@@ -1,5 +1,5 @@
 //! Gives every kept input to its target, as a fuzzer would, and holds the lists together: targets
-//! in code, binaries of `libfuzzer`, folders of inputs.
+//! in code, replays, folders of inputs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -97,23 +97,12 @@ fn nothing_and_monotony_are_survived() {
 }
 
 #[test]
-fn every_target_is_replayed_has_a_binary_and_inputs() {
+fn every_target_is_replayed_and_has_inputs() {
     let targets: BTreeSet<&str> = TARGETS.iter().map(|target| target.name).collect();
     assert_eq!(targets.len(), TARGETS.len(), "two targets have one name");
     assert_eq!(REPLAYED.iter().copied().collect::<BTreeSet<_>>(), targets, "replays");
-    let names = |folder: &str| -> BTreeSet<String> {
-        let entries = fs::read_dir(fuzz().join(folder)).unwrap();
-        let name = |path: PathBuf| path.file_stem().unwrap().to_string_lossy().into_owned();
-        entries.map(|entry| name(entry.unwrap().path())).collect()
-    };
-    let targets: BTreeSet<String> = targets.into_iter().map(str::to_owned).collect();
-    assert_eq!(names("libfuzzer/targets"), targets, "targets of libfuzzer");
-    assert_eq!(names("corpus"), targets, "corpus");
-    let manifest = fs::read_to_string(fuzz().join("libfuzzer/Cargo.toml")).unwrap();
-    for name in targets {
-        assert!(
-            manifest.contains(&format!("name = \"{name}\"")),
-            "libfuzzer/Cargo.toml lacks {name}"
-        );
-    }
+    let folders = fs::read_dir(fuzz().join("corpus")).unwrap();
+    let folders: BTreeSet<String> =
+        folders.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect();
+    assert_eq!(folders, targets.into_iter().map(str::to_owned).collect(), "corpus");
 }

@@ -1,7 +1,7 @@
 //! `cargo xtask fuzz`: searches each parser of outside input for inputs that break it, for a
 //! bounded time.
 //!
-//! The targets are functions of `tools/fuzz`; `libfuzzer` there wraps them for libFuzzer. It is built here
+//! The targets are functions of `tools/fuzz`; one program there runs any of them under libFuzzer. It is built here
 //! with the coverage counters that `cargo fuzz --sanitizer none` asks for, which a stable compiler
 //! gives too, so that nothing but cargo and a C++ compiler is needed.
 
@@ -60,15 +60,12 @@ pub fn run(args: &Args) -> Result<()> {
         bail!("libFuzzer is written in C++ and there is no `c++` here: install g++ or clang");
     }
     let mut phases = Phases::new();
-    let binaries = metadata.target_directory.join("fuzz");
-    let host = phases.run("build", || build(&home, &binaries, &chosen))?;
-    let binaries = binaries.join(host).join("release");
+    let binary = phases.run("build", || build(&metadata.target_directory))?;
     if let Some(input) = &args.input {
         let [target] = chosen.as_slice() else { bail!("--input needs one --target") };
-        return run::once(&binaries.join(target), input);
+        return run::once(&binary, target, input);
     }
-    let search =
-        Search { home, binaries, time: Duration::from_secs(args.seconds), keep: args.keep };
+    let search = Search { home, binary, time: Duration::from_secs(args.seconds), keep: args.keep };
     let jobs = args.jobs.map_or_else(cores, usize::from);
     let outcomes = phases.run("search", || search.all(&chosen, jobs))?;
     report(&outcomes)?;
@@ -80,13 +77,12 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Names of the binaries in `tools/fuzz/libfuzzer/targets`.
+/// Each target has a folder in the corpus; a test of `tools/fuzz` pairs them.
 fn targets(home: &Path) -> Result<Vec<String>> {
-    let folder = home.join("libfuzzer/targets");
+    let folder = home.join("corpus");
     let mut names = Vec::new();
     for entry in fs::read_dir(&folder).with_context(|| format!("reading {}", folder.display()))? {
-        let path = entry?.path();
-        names.extend(path.file_stem().map(|stem| stem.to_string_lossy().into_owned()));
+        names.push(entry?.file_name().to_string_lossy().into_owned());
     }
     names.sort();
     Ok(names)
@@ -100,26 +96,23 @@ fn choose(known: &[String], wanted: &[String]) -> Result<Vec<String>> {
     Ok(chosen.cloned().collect())
 }
 
-/// Builds the binaries; answers the platform they are for. It is named, so that build scripts and
-/// macros are built without counters.
-fn build(home: &Path, into: &Path, chosen: &[String]) -> Result<String> {
+/// Builds the program and returns its path. The platform is named, so that build scripts and macros are built
+/// without counters.
+fn build(target_directory: &Path) -> Result<PathBuf> {
     let version = cargo::cargo(["-vV"]).output().context("running cargo -vV")?;
     let version = String::from_utf8_lossy(&version.stdout).into_owned();
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    let host = host.context("cargo -vV names no host")?.to_owned();
-    let mut command = cargo::cargo(["build", "--release", "--target", &host, "--target-dir"]);
-    command.arg(into).arg("--manifest-path").arg(home.join("libfuzzer/Cargo.toml"));
-    for target in chosen {
-        command.args(["--bin", target]);
-    }
+    let host = host.context("cargo -vV names no host")?;
+    let mut command = cargo::cargo(["build", "--profile", "fuzz", "--target", host]);
+    command.args(["--package", "cluster-fuzz", "--features", "libfuzzer", "--bin", "cluster-fuzz"]);
     command.env("CARGO_ENCODED_RUSTFLAGS", COVERAGE.join("\u{1f}"));
     cargo::run(&mut command)?;
-    Ok(host)
+    Ok(target_directory.join(host).join("fuzz/cluster-fuzz"))
 }
 
 struct Search {
     home: PathBuf,
-    binaries: PathBuf,
+    binary: PathBuf,
     time: Duration,
     keep: bool,
 }
@@ -157,7 +150,7 @@ impl Search {
         let folder = |kind: &str| self.home.join(kind).join(name);
         let run = Run {
             name,
-            binary: self.binaries.join(name),
+            binary: &self.binary,
             kept: folder("corpus"),
             found: folder("found"),
             crashes: folder("artifacts"),

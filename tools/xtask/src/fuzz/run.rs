@@ -1,4 +1,4 @@
-//! One libFuzzer binary: running it, and reading what it says.
+//! One target under libFuzzer: running it, and reading its output.
 
 use std::fmt;
 use std::fs;
@@ -25,7 +25,7 @@ const TAIL: usize = 60;
 
 pub struct Run<'a> {
     pub name: &'a str,
-    pub binary: PathBuf,
+    pub binary: &'a Path,
     /// Committed inputs.
     pub kept: PathBuf,
     /// What earlier runs on this machine found to reach new code.
@@ -61,7 +61,7 @@ impl Run<'_> {
         for folder in [&self.found, &self.crashes, &self.kept] {
             fs::create_dir_all(folder).with_context(|| format!("making {}", folder.display()))?;
         }
-        let mut command = Command::new(&self.binary);
+        let mut command = fuzzer(self.binary, self.name);
         command
             .arg(&self.found)
             .arg(&self.kept)
@@ -105,7 +105,7 @@ impl Run<'_> {
     /// Moves found inputs that reach new code to the kept ones.
     pub fn keep(&self) -> Result<()> {
         let begin = Instant::now();
-        let mut command = Command::new(&self.binary);
+        let mut command = fuzzer(self.binary, self.name);
         command
             .arg("-merge=1")
             .arg(format!("-max_len={LONGEST}"))
@@ -119,12 +119,18 @@ impl Run<'_> {
     }
 }
 
-/// Gives one input to a target, with all that it says.
-pub fn once(binary: &Path, input: &Path) -> Result<()> {
+/// Gives one input to a target, and shows all its output.
+pub fn once(binary: &Path, target: &str, input: &Path) -> Result<()> {
     if !input.is_file() {
         bail!("--input {}: there is no such file", input.display());
     }
-    cargo::run(Command::new(binary).arg(format!("-timeout={SLOWEST_S}")).arg(input))
+    cargo::run(fuzzer(binary, target).arg(format!("-timeout={SLOWEST_S}")).arg(input))
+}
+
+fn fuzzer(binary: &Path, target: &str) -> Command {
+    let mut command = Command::new(binary);
+    command.env("CLUSTER_FUZZ_TARGET", target);
+    command
 }
 
 impl Outcome {
