@@ -8,7 +8,6 @@
 pub mod check;
 mod docker;
 mod figures;
-mod growth;
 mod idle;
 mod images;
 mod load;
@@ -55,10 +54,8 @@ pub struct Args {
 enum What {
     /// Measure managers with thousands of simulated workers.
     Scale(scale::Args),
-    /// Compare the instructions that planning and applying take with stored figures.
+    /// Count the instructions of planning and applying: against stored figures, and at two cluster sizes.
     Check(check::Args),
-    /// Measure how cost grows with nodes, tasks and backends, and draw it.
-    Growth(growth::Args),
     /// Measure loading and pulling images beside Docker.
     Images(images::Args),
     /// Measure traffic between tasks, published ports and names, beside Docker and HAProxy.
@@ -69,7 +66,6 @@ pub fn run(args: &Args) -> Result<()> {
     match &args.what {
         Some(What::Scale(args)) => scale::run(args),
         Some(What::Check(args)) => check::run(args),
-        Some(What::Growth(args)) => growth::run(args),
         Some(What::Images(args)) => images::run(args),
         Some(What::Network(args)) => network::run(args),
         None => waits(args),

@@ -1,4 +1,4 @@
-//! Work of which `cargo xtask bench check` counts the instructions: one case a run.
+//! Work of which `cargo xtask bench check` counts the instructions: one case at one size in each run.
 //!
 //! A case is the world alone, or the world and something done in it; the difference is what counts.
 //! Nothing here looks at a clock, so that the same build counts the same.
@@ -15,54 +15,48 @@ use cluster_planner::{Ids, Scope, plan};
 
 use world::{Shape, World};
 
-const NODES: u64 = 1_000;
-const SERVICES: u64 = 100;
+/// In each unit of size.
+const NODES: u64 = 100;
+const SERVICES: u64 = 10;
 const REPLICAS: u32 = 100;
 
 fn main() {
     cluster_planner::checks::leave_out();
-    let case = std::env::args().nth(1).unwrap_or_default();
-    let done = match case.as_str() {
-        "world" => world(Shape::Plain).index as usize,
-        "world-spread" => world(Shape::Spread).index as usize,
-        "place" => place(&mut world(Shape::Plain)),
-        "place-spread" => place(&mut world(Shape::Spread)),
-        "rest" => {
-            let mut world = world(Shape::Plain);
-            place(&mut world);
-            rest(&world)
-        }
-        "one" => {
-            let mut world = world(Shape::Plain);
-            place(&mut world);
-            one(&world)
-        }
-        "report" => {
-            let mut world = world(Shape::Plain);
-            place(&mut world);
-            report(&mut world)
-        }
-        "compare" => {
-            let mut world = world(Shape::Plain);
-            place(&mut world);
-            compare(&mut world)
-        }
-        _ => {
-            eprintln!(
-                "error: `{case}` is no case; use world, world-spread, place, place-spread, rest, one, \
-                 report or compare"
-            );
-            std::process::exit(2);
-        }
+    let mut args = std::env::args().skip(1);
+    let case = args.next().unwrap_or_default();
+    let size = args.next().and_then(|size| size.parse().ok()).filter(|size| *size > 0);
+    let Some(done) = size.and_then(|size| run(&case, size)) else {
+        eprintln!(
+            "usage: cluster-counts CASE SIZE\n  CASE: world, world-spread, place, place-spread, rest, one, add, \
+             report or compare\n  SIZE: hundreds of nodes"
+        );
+        std::process::exit(2);
     };
     println!("{case}: {done}");
 }
 
-fn world(shape: Shape) -> World {
-    World::new(NODES, SERVICES, REPLICAS, shape)
+fn run(case: &str, size: u64) -> Option<usize> {
+    let world = |shape| World::new(NODES * size, SERVICES * size, REPLICAS, shape);
+    let placed = || {
+        let mut world = world(Shape::Plain);
+        place(&mut world);
+        world
+    };
+    Some(match case {
+        "world" => world(Shape::Plain).index as usize,
+        "world-spread" => world(Shape::Spread).index as usize,
+        "place" => place(&mut world(Shape::Plain)),
+        "place-spread" => place(&mut world(Shape::Spread)),
+        "rest" => rest(&placed()),
+        "one" => one(&placed()),
+        "add" => add(&mut placed()),
+        "report" => report(&mut placed()),
+        "compare" => compare(&mut placed()),
+        _ => return None,
+    })
 }
 
-/// Plans and applies until nothing is left; answers how many tasks were placed.
+/// Plans and applies until nothing is left; returns how many tasks were placed.
 fn place(world: &mut World) -> usize {
     let mut ids = Ids::new(1);
     let mut placed = 0;
@@ -88,12 +82,26 @@ fn one(world: &World) -> usize {
     (0..100).map(pass).sum()
 }
 
-/// All tasks say that they run.
+/// A new service of one task is created, planned and placed, a hundred times.
+fn add(world: &mut World) -> usize {
+    let (before, mut ids) = (world.state.task_count(), Ids::new(2));
+    let first = world.state.services().count() as u64 + 1;
+    for number in first..first + 100 {
+        world.create_service(number, 1, Shape::Plain);
+        let new = BTreeSet::from([ServiceId(number)]);
+        let changes = plan(&world.state, Scope::Services(&new), 2, &mut ids).changes;
+        assert!(changes.iter().any(|change| matches!(change, Change::Assign { .. })));
+        world.write(Command::Plan { at_ms: 2, changes });
+    }
+    world.state.task_count() - before
+}
+
+/// All tasks report that they run.
 fn report(world: &mut World) -> usize {
-    let say =
+    let running =
         |(task, node): (TaskId, NodeId)| (node, StatusReport::new(task, Observed::Running, 3));
     let tasks = world.state.tasks().filter_map(|task| Some((task.id, task.node?)));
-    let reports: Vec<_> = tasks.map(say).collect();
+    let reports: Vec<_> = tasks.map(running).collect();
     let count = reports.len();
     world.write(Command::RecordStatus { reports });
     count

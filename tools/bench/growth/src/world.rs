@@ -40,10 +40,14 @@ impl World {
             world.write(Command::NodeReady { id, description, at_ms: 1 });
         }
         for number in 1..=services {
-            let spec = Arc::new(spec(number, replicas, shape));
-            world.write(Command::CreateService { id: ServiceId(number), spec, at_ms: 1 });
+            world.create_service(number, replicas, shape);
         }
         world
+    }
+
+    pub fn create_service(&mut self, number: u64, replicas: u32, shape: Shape) {
+        let spec = Arc::new(spec(number, replicas, shape));
+        self.write(Command::CreateService { id: ServiceId(number), spec, at_ms: 1 });
     }
 
     pub fn write(&mut self, command: Command) {

@@ -1,4 +1,5 @@
-//! `cargo xtask bench check`: instructions that planning and applying take, against stored figures.
+//! `cargo xtask bench check`: instructions that planning and applying take, against stored figures, and
+//! against the same work in a cluster of a tenth of the size: cost must follow the change, not the cluster.
 //!
 //! Instructions, not seconds: the same build counts the same on a busy machine. valgrind counts.
 
@@ -13,15 +14,31 @@ use serde::{Deserialize, Serialize};
 use crate::cargo;
 use crate::setup;
 
-/// A case, and the case whose instructions are not its own.
-const CASES: &[(&str, &str)] = &[
-    ("place", "world"),
-    ("place-spread", "world-spread"),
-    ("rest", "place"),
-    ("one", "place"),
-    ("report", "place"),
-    ("compare", "place"),
+/// How much a case has to do in a larger cluster.
+#[derive(Clone, Copy)]
+enum Work {
+    /// The same: it concerns a fixed number of objects.
+    Constant,
+    /// As much more as the cluster is larger: it concerns all tasks.
+    Linear,
+}
+
+/// A case, the case whose instructions are not its own, and its work.
+const CASES: &[(&str, &str, Work)] = &[
+    ("place", "world", Work::Linear),
+    ("place-spread", "world-spread", Work::Linear),
+    ("rest", "place", Work::Linear),
+    ("one", "place", Work::Constant),
+    ("add", "place", Work::Constant),
+    ("report", "place", Work::Linear),
+    ("compare", "place", Work::Constant),
 ];
+/// In hundreds of nodes, with ten tasks on each. The stored figures are of the large cluster.
+const SMALL: u64 = 1;
+const LARGE: u64 = 10;
+/// The same work may cost this many times as much in the large cluster, whose trees are deeper. A look at all
+/// nodes or tasks would cost ten times as much.
+const GROWTH_MAX: f64 = 2.0;
 /// A loss beyond this fails.
 const LOSS_MAX_PERCENT: f64 = 10.0;
 const STORED: &str = "tools/bench/instructions.json";
@@ -29,8 +46,11 @@ const STORED: &str = "tools/bench/instructions.json";
 #[derive(Serialize, Deserialize)]
 struct Figures {
     compiler: String,
-    instructions: BTreeMap<String, u64>,
+    instructions: Counts,
 }
+
+/// Instructions by case.
+type Counts = BTreeMap<String, u64>;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -47,7 +67,10 @@ pub fn run(args: &Args) -> Result<()> {
     let metadata = cargo::metadata()?;
     // Built as tests are, not as a release, so that a run of all tests has it already.
     let program = args.program.clone().map_or_else(|| cargo::program("cluster-counts"), Ok)?;
-    let now = Figures { compiler: compiler()?, instructions: count_all(&program)? };
+    let now = Figures { compiler: compiler()?, instructions: count_all(&program, LARGE)? };
+    // A ratio does not depend on the compiler, and --update does not excuse it.
+    let steep = too_steep(&count_all(&program, SMALL)?, &now.instructions);
+    ensure!(steep.is_empty(), "{}", steep.join("; "));
     let path = metadata.workspace_root.join(STORED);
     if args.update {
         return store(&path, &now);
@@ -71,24 +94,25 @@ fn compiler() -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-fn count_all(program: &Path) -> Result<BTreeMap<String, u64>> {
+fn count_all(program: &Path, size: u64) -> Result<Counts> {
     let mut whole = BTreeMap::new();
-    for case in CASES.iter().flat_map(|(case, base)| [case, base]) {
+    for case in CASES.iter().flat_map(|(case, base, _)| [case, base]) {
         if !whole.contains_key(*case) {
-            eprintln!("counting {case}");
-            whole.insert(*case, count(program, case)?);
+            eprintln!("counting {case} at size {size}");
+            whole.insert(*case, count(program, case, size)?);
         }
     }
-    let own =
-        |(case, base): &(&str, &str)| ((*case).to_owned(), whole[case].saturating_sub(whole[base]));
+    let own = |(case, base, _): &(&str, &str, Work)| {
+        ((*case).to_owned(), whole[case].saturating_sub(whole[base]))
+    };
     Ok(CASES.iter().map(own).collect())
 }
 
-fn count(program: &Path, case: &str) -> Result<u64> {
+fn count(program: &Path, case: &str, size: u64) -> Result<u64> {
     let output = Command::new("valgrind")
         .args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"])
         .arg(program)
-        .arg(case)
+        .args([case, &size.to_string()])
         .output()
         .context("running valgrind")?;
     let text = String::from_utf8_lossy(&output.stderr);
@@ -97,7 +121,7 @@ fn count(program: &Path, case: &str) -> Result<u64> {
         text.lines().find_map(|line| line.split_once("I   refs:").or(line.split_once("I refs:")));
     let digits: String =
         line.map_or("", |(_, count)| count).chars().filter(char::is_ascii_digit).collect();
-    digits.parse().with_context(|| format!("valgrind told no count for {case}: {}", text.trim()))
+    digits.parse().with_context(|| format!("valgrind printed no count for {case}: {}", text.trim()))
 }
 
 fn read(path: &Path) -> Result<Figures> {
@@ -115,7 +139,24 @@ fn store(path: &Path, figures: &Figures) -> Result<()> {
     Ok(())
 }
 
-/// Prints each case; answers those that lost too much.
+/// Prints how the cost of the same work grows in each case; returns those where it grows too much.
+fn too_steep(small: &Counts, large: &Counts) -> Vec<String> {
+    let mut steep = Vec::new();
+    for (case, _, work) in CASES {
+        let more_work = match work {
+            Work::Constant => 1,
+            Work::Linear => LARGE / SMALL,
+        };
+        let growth = large[*case] as f64 / (small[*case] * more_work).max(1) as f64;
+        println!("{case:14} {growth:.2} times the cost for the same work in the large cluster");
+        if growth > GROWTH_MAX {
+            steep.push(format!("{case} costs {growth:.1} times as much in the large cluster"));
+        }
+    }
+    steep
+}
+
+/// Prints each case; returns those that lost too much.
 fn compare(stored: &Figures, now: &Figures) -> Result<Vec<String>> {
     let mut lost = Vec::new();
     for (case, count) in &now.instructions {
@@ -136,7 +177,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_is_told_and_a_gain_is_not() {
+    fn cost_may_grow_with_the_work_and_not_with_the_cluster() {
+        let small: Counts = CASES.iter().map(|(case, ..)| ((*case).to_owned(), 1000)).collect();
+        let with = |case: &str, count| {
+            let mut large = small.clone();
+            large.insert(case.to_owned(), count);
+            too_steep(&small, &large)
+        };
+        assert!(with("one", 1900).is_empty() && with("place", 19_000).is_empty());
+        assert_eq!(with("one", 10_000), ["one costs 10.0 times as much in the large cluster"]);
+        assert_eq!(with("place", 30_000), ["place costs 3.0 times as much in the large cluster"]);
+    }
+
+    #[test]
+    fn a_loss_is_reported_and_a_gain_is_not() {
         let figures = |count| Figures {
             compiler: String::new(),
             instructions: BTreeMap::from([("place".to_owned(), count)]),
