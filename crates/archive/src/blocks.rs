@@ -1,26 +1,42 @@
-//! The body of a file: blocks of `length | checksum | bytes`, closed by an empty one. The checksum
-//! covers the block's number too, so that blocks cannot change places.
+//! The body of a snapshot file: blocks of `length | checksum | bytes`, closed by an empty one. Saved snapshots and
+//! the managers' own (`cluster_raft`) share this format.
+//!
+//! The checksum covers the block's number too, so that blocks cannot change places. With a [`Cipher`] the bytes of
+//! each block are sealed, including the empty block, so that the end cannot be forged.
 
 use std::io::{self, Read, Write};
 
-use crate::Error;
-
 /// Payload of a block.
-const BLOCK: usize = 256 * 1024;
-pub(crate) const HEAD: usize = 8;
+pub const BLOCK: usize = 256 * 1024;
+/// Length and checksum.
+pub const HEAD: usize = 8;
 
-pub(crate) fn checksum(number: u64, bytes: &[u8]) -> u32 {
+/// Why a body was not read. Offsets are those of the block in the file.
+#[derive(Debug)]
+pub enum Error {
+    Io(io::Error),
+    CutShort { offset: u64 },
+    Damaged { offset: u64, what: &'static str },
+}
+
+/// Encrypts the blocks of one file.
+pub trait Cipher: Send + Sync {
+    /// Bytes that sealing adds to a block.
+    fn overhead(&self) -> usize;
+    /// Seals `block[start..]` in place.
+    fn seal(&self, number: u64, block: &mut Vec<u8>, start: usize);
+    /// Opens a block in place; `None` if it was not sealed here under this number.
+    fn unseal(&self, number: u64, block: &mut Vec<u8>) -> Option<()>;
+}
+
+pub fn checksum(number: u64, bytes: &[u8]) -> u32 {
     let mut sum = crc32fast::Hasher::new();
     sum.update(&number.to_le_bytes());
     sum.update(bytes);
     sum.finalize()
 }
 
-pub(crate) fn reading(source: io::Error) -> Error {
-    Error::Io { doing: "read the snapshot", source }
-}
-
-/// Reads until the buffer is full or the input ends; how much there was.
+/// Reads until the buffer is full or the input ends. Returns how much was read.
 pub(crate) fn fill(input: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     let mut got = 0;
     while got < buffer.len() {
@@ -34,36 +50,43 @@ pub(crate) fn fill(input: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize
     Ok(got)
 }
 
-pub(crate) struct BlockWriter<W> {
+pub struct BlockWriter<W> {
     out: W,
     number: u64,
     /// Head and payload of the block being filled.
     block: Vec<u8>,
+    cipher: Option<Box<dyn Cipher>>,
 }
 
 impl<W: Write> BlockWriter<W> {
-    pub(crate) fn new(out: W) -> Self {
-        Self { out, number: 0, block: vec![0; HEAD] }
+    pub fn new(out: W, cipher: Option<Box<dyn Cipher>>) -> Self {
+        Self { out, number: 0, block: vec![0; HEAD], cipher }
     }
 
     fn end_block(&mut self) -> io::Result<()> {
+        if let Some(cipher) = &self.cipher {
+            cipher.seal(self.number, &mut self.block, HEAD);
+        }
         let payload = &self.block[HEAD..];
         let len = u32::try_from(payload.len()).map_err(io::Error::other)?;
         let sum = checksum(self.number, payload);
         self.block[..4].copy_from_slice(&len.to_le_bytes());
         self.block[4..HEAD].copy_from_slice(&sum.to_le_bytes());
-        self.out.write_all(&self.block)?;
+        let written = self.out.write_all(&self.block);
         self.number += 1;
+        // Also after a failure: buffers above write the rest when they are dropped.
         self.block.truncate(HEAD);
-        Ok(())
+        written
     }
 
-    pub(crate) fn finish(mut self) -> io::Result<()> {
+    /// Closes the body and returns the output.
+    pub fn finish(mut self) -> io::Result<W> {
         if self.block.len() > HEAD {
             self.end_block()?;
         }
         self.end_block()?;
-        self.out.flush()
+        self.out.flush()?;
+        Ok(self.out)
     }
 }
 
@@ -82,7 +105,7 @@ impl<W: Write> Write for BlockWriter<W> {
     }
 }
 
-pub(crate) struct BlockReader<R> {
+pub struct BlockReader<R> {
     input: R,
     at: u64,
     number: u64,
@@ -90,11 +113,13 @@ pub(crate) struct BlockReader<R> {
     used: usize,
     ended: bool,
     error: Option<Error>,
+    cipher: Option<Box<dyn Cipher>>,
 }
 
 impl<R: Read> BlockReader<R> {
-    pub(crate) fn new(input: R, at: u64) -> Self {
-        Self { input, at, number: 0, block: Vec::new(), used: 0, ended: false, error: None }
+    /// `at`: where in its file the input stands, for errors.
+    pub fn new(input: R, at: u64, cipher: Option<Box<dyn Cipher>>) -> Self {
+        Self { input, at, number: 0, block: Vec::new(), used: 0, ended: false, error: None, cipher }
     }
 
     /// Reads the next block; an empty one ends the body.
@@ -104,45 +129,48 @@ impl<R: Read> BlockReader<R> {
         let number =
             |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         let (size, stated) = (number(0) as usize, number(4));
-        let damaged = |what| Error::Damaged { offset: self.at, what };
-        if size > BLOCK {
+        let offset = self.at;
+        let damaged = |what| Error::Damaged { offset, what };
+        if size > BLOCK + self.cipher.as_ref().map_or(0, |cipher| cipher.overhead()) {
             return Err(damaged("a block is longer than blocks are"));
         }
         let mut block = std::mem::take(&mut self.block);
         block.resize(size, 0);
         self.take(&mut block)?;
         if checksum(self.number, &block) != stated {
-            return Err(Error::Damaged {
-                offset: self.at,
-                what: "a block's checksum does not match",
-            });
+            return Err(damaged("the block's checksum does not match"));
+        }
+        if let Some(cipher) = &self.cipher {
+            let foreign = || damaged("the block is not what was encrypted here");
+            cipher.unseal(self.number, &mut block).ok_or_else(foreign)?;
         }
         self.at += (HEAD + size) as u64;
         self.number += 1;
         self.used = 0;
-        self.ended = size == 0;
+        self.ended = block.is_empty();
         self.block = block;
         Ok(())
     }
 
     fn take(&mut self, buffer: &mut [u8]) -> Result<(), Error> {
-        let got = fill(&mut self.input, buffer).map_err(reading)?;
+        let got = fill(&mut self.input, buffer).map_err(Error::Io)?;
         if got < buffer.len() {
             return Err(Error::CutShort { offset: self.at });
         }
         Ok(())
     }
 
-    pub(crate) fn take_error(&mut self) -> Option<Error> {
+    /// What made `read` fail; it says more than the error of a decoder above.
+    pub fn take_error(&mut self) -> Option<Error> {
         self.error.take()
     }
 
     /// The decoder is done: nothing may be left.
-    pub(crate) fn expect_end(&mut self) -> Result<(), Error> {
+    pub fn expect_end(&mut self) -> Result<(), Error> {
         if !self.ended && self.used == self.block.len() {
             self.next_block()?;
         }
-        let more = fill(&mut self.input, &mut [0]).map_err(reading)?;
+        let more = fill(&mut self.input, &mut [0]).map_err(Error::Io)?;
         if !self.ended || more > 0 {
             return Err(Error::Damaged {
                 offset: self.at,
@@ -151,11 +179,19 @@ impl<R: Read> BlockReader<R> {
         }
         Ok(())
     }
+
+    /// Checks all blocks and the end, without decoding.
+    pub fn check_all(mut self) -> Result<(), Error> {
+        while !self.ended {
+            self.next_block()?;
+        }
+        self.expect_end()
+    }
 }
 
 impl<R: Read> Read for BlockReader<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        // Whoever reads on in spite of an error finds nothing more.
+        // A caller that reads on after an error gets nothing more.
         if self.error.is_some() {
             return Err(io::ErrorKind::InvalidData.into());
         }

@@ -5,11 +5,11 @@
 //! A file is a magic, a checked header in JSON (so that it may grow), and a zstd stream of the
 //! encoded state, cut into blocks that carry their own checksums, closed by an empty one. The
 //! header holds the state's hash, so a file that reads at all is the state it says it is.
-//! It needs no key and nothing else to be read: whoever has it has the cluster's secrets.
+//! It needs no key and nothing else to be read: anyone who has it has the cluster's secrets.
 //!
-//! Never here: the managers' own log and snapshots (`cluster_raft`), networks, clocks.
+//! Never here: the managers' own log and snapshots (`cluster_raft`, which shares only [`blocks`]), networks, clocks.
 
-mod blocks;
+pub mod blocks;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod hash;
@@ -139,14 +139,14 @@ fn write_as(format: u8, header: &Header, state: &State, mut out: impl Write) -> 
     fixed.extend_from_slice(&sum.finalize().to_le_bytes());
     fixed.extend_from_slice(&text);
     out.write_all(&fixed).map_err(io)?;
-    let mut blocks = BlockWriter::new(out);
+    let mut blocks = BlockWriter::new(out, None);
     let packer = zstd::Encoder::new(&mut blocks, LEVEL).map_err(io)?;
     let mut fields = BufWriter::with_capacity(FIELDS, packer);
     fields.write_all(&[format]).map_err(io)?;
     postcard::to_io(state, &mut fields).map_err(Error::Encode)?;
     let packer = fields.into_inner().map_err(|error| io(error.into_error()))?;
     packer.finish().map_err(io)?;
-    blocks.finish().map_err(io)
+    blocks.finish().map(drop).map_err(io)
 }
 
 /// Reads and checks the header only.
@@ -165,25 +165,25 @@ pub fn read(input: impl Read) -> Result<(Header, State), Error> {
 /// Checks as much as [`read`], and understands nothing of the state: a newer program may have written it.
 pub fn check(input: impl Read) -> Result<Header, Error> {
     let hash = |blocks: &mut BlockReader<_>| {
-        let unpacked = zstd::Decoder::new(blocks).map_err(blocks::reading)?;
+        let unpacked = zstd::Decoder::new(blocks).map_err(reading)?;
         let mut unpacked = BufReader::with_capacity(FIELDS, unpacked);
-        unpacked.read_exact(&mut [0]).map_err(blocks::reading)?;
-        Ok((hash::of_encoded(unpacked).map_err(blocks::reading)?, ()))
+        unpacked.read_exact(&mut [0]).map_err(reading)?;
+        Ok((hash::of_encoded(unpacked).map_err(reading)?, ()))
     };
     body(input, hash).map(|(header, ())| header)
 }
 
-/// `read` answers the hash of the state with what it made of it.
+/// `read` returns the hash of the state, and what it decoded.
 fn body<R: Read, T>(
     mut input: R,
     read: impl FnOnce(&mut BlockReader<R>) -> Result<(String, T), Error>,
 ) -> Result<(Header, T), Error> {
     let (header, at) = header(&mut input)?;
-    let mut blocks = BlockReader::new(input, at);
+    let mut blocks = BlockReader::new(input, at, None);
     let done = read(&mut blocks);
     // A bad block stops the decoder with a vaguer error than its own.
     if let Some(error) = blocks.take_error() {
-        return Err(error);
+        return Err(error.into());
     }
     let (found, made) = done?;
     blocks.expect_end()?;
@@ -193,9 +193,23 @@ fn body<R: Read, T>(
     Ok((header, made))
 }
 
+impl From<blocks::Error> for Error {
+    fn from(error: blocks::Error) -> Self {
+        match error {
+            blocks::Error::Io(source) => reading(source),
+            blocks::Error::CutShort { offset } => Self::CutShort { offset },
+            blocks::Error::Damaged { offset, what } => Self::Damaged { offset, what },
+        }
+    }
+}
+
+fn reading(source: io::Error) -> Error {
+    Error::Io { doing: "read the snapshot", source }
+}
+
 fn header(input: &mut impl Read) -> Result<(Header, u64), Error> {
     let mut fixed = [0; FIXED];
-    let got = blocks::fill(input, &mut fixed).map_err(blocks::reading)?;
+    let got = blocks::fill(input, &mut fixed).map_err(reading)?;
     if got < 8 || &fixed[..8] != MAGIC {
         return Err(Error::NotASnapshot);
     }
@@ -210,7 +224,7 @@ fn header(input: &mut impl Read) -> Result<(Header, u64), Error> {
         return Err(damaged("the header's length is impossible"));
     }
     let mut text = vec![0; len];
-    let got = blocks::fill(input, &mut text).map_err(blocks::reading)?;
+    let got = blocks::fill(input, &mut text).map_err(reading)?;
     if got < len {
         return Err(Error::CutShort { offset: (FIXED + got) as u64 });
     }
@@ -229,10 +243,10 @@ fn header(input: &mut impl Read) -> Result<(Header, u64), Error> {
 }
 
 fn decode(blocks: &mut impl Read) -> Result<State, Error> {
-    let unpacked = zstd::Decoder::new(blocks).map_err(blocks::reading)?;
+    let unpacked = zstd::Decoder::new(blocks).map_err(reading)?;
     let mut unpacked = BufReader::with_capacity(FIELDS, unpacked);
     let mut version = [0];
-    unpacked.read_exact(&mut version).map_err(blocks::reading)?;
+    unpacked.read_exact(&mut version).map_err(reading)?;
     if !(state::FIRST_FORMAT..=state::FORMAT).contains(&version[0]) {
         return Err(Error::Newer { found: version[0].into(), known: state::FORMAT.into() });
     }
@@ -241,7 +255,7 @@ fn decode(blocks: &mut impl Read) -> Result<State, Error> {
     let (state, (mut rest, _)) =
         postcard::from_io((unpacked, &mut scratch)).map_err(Error::Decode)?;
     // The stream's own end is read too, so that all blocks are looked at.
-    let more = blocks::fill(&mut rest, &mut [0]).map_err(blocks::reading)?;
+    let more = blocks::fill(&mut rest, &mut [0]).map_err(reading)?;
     if more > 0 {
         return Err(Error::Damaged { offset: 0, what: "data follows the end of the state" });
     }

@@ -10,7 +10,7 @@
 //! each manager's alone, so between managers a snapshot travels in the clear of format 1, inside
 //! TLS: `plain` shows a file that way, and `Incoming` encrypts what it receives as it comes.
 
-mod blocks;
+mod body;
 mod file;
 mod incoming;
 mod plain;
@@ -32,7 +32,6 @@ use super::disk::Disk;
 use super::error::StorageError;
 use super::log::segment::unreadable;
 use super::types::SnapshotMeta;
-use blocks::{BlockReader, BlockWriter};
 pub use file::SnapshotFile;
 pub(crate) use incoming::Incoming;
 
@@ -159,12 +158,12 @@ impl SnapshotStore {
         let header = self.header(path, meta, cipher.as_ref())?;
         let written = (|| {
             file.write_at(&header, 0)?;
-            let mut blocks = BlockWriter::new(file.clone(), header.len() as u64, cipher);
+            let mut blocks = body::writer(file.clone(), header.len() as u64, cipher);
             let packer = zstd::Encoder::new(&mut blocks, LEVEL)?;
             let mut fields = BufWriter::with_capacity(FIELDS, packer);
             codec::encode_state(state, &mut fields)?;
             fields.into_inner().map_err(IntoInnerError::into_error)?.finish()?;
-            blocks.finish()
+            blocks.finish().map(|output| output.len)
         })();
         snapshot.len = written.map_err(StorageError::io("write the snapshot", path))?;
         self.adopt(meta, snapshot)
@@ -331,24 +330,26 @@ impl SnapshotStore {
         snapshot: &SnapshotFile,
     ) -> Result<(SnapshotMeta, State), StorageError> {
         let Head { meta, start, cipher } = self.read_header(snapshot)?;
-        let mut blocks = BlockReader::new(snapshot, start, cipher.as_ref());
+        let mut blocks = body::reader(snapshot, start, cipher);
         let state = (|| {
             let unpacked = zstd::Decoder::new(&mut blocks)?;
             codec::decode_state(BufReader::with_capacity(FIELDS, unpacked))
         })();
         // A bad block stops the decoder with a vaguer error than its own.
         if let Some(error) = blocks.take_error() {
-            return Err(error);
+            return Err(body::error(snapshot, error));
         }
         let state = state.map_err(StorageError::io("read the snapshot", &snapshot.path))?;
-        blocks.expect_end()?;
+        blocks.expect_end().map_err(|error| body::error(snapshot, error))?;
         Ok((meta, state))
     }
 
     /// Checks every block of a snapshot without decoding it.
     pub(crate) fn verify(&self, snapshot: &SnapshotFile) -> Result<SnapshotMeta, StorageError> {
         let Head { meta, start, cipher } = self.read_header(snapshot)?;
-        BlockReader::new(snapshot, start, cipher.as_ref()).check_all()?;
+        body::reader(snapshot, start, cipher)
+            .check_all()
+            .map_err(|error| body::error(snapshot, error))?;
         Ok(meta)
     }
 

@@ -2,7 +2,9 @@
 
 use std::io::Write as _;
 
-use super::blocks::{BLOCK, BlockWriter, HEAD, checksum};
+use cluster_archive::blocks::{BLOCK, BlockWriter, HEAD, checksum};
+
+use super::body::{self, Output};
 use super::{CLEAR, FIXED, FORMAT, Head, META_LIMIT, SnapshotFile, SnapshotStore};
 use crate::error::StorageError;
 use crate::log::record::u32_at;
@@ -23,7 +25,7 @@ enum Stage {
     Verbatim,
     Header,
     Block {
-        writer: Box<BlockWriter>,
+        writer: Box<BlockWriter<Output>>,
         number: u64,
     },
     End,
@@ -113,7 +115,7 @@ fn step(
             let header = store.header(&file.path, &meta, cipher.as_ref())?;
             file.file.write_at(&header, 0).map_err(StorageError::io("write", &file.path))?;
             let start_at = header.len() as u64;
-            let writer = Box::new(BlockWriter::new(file.file.clone(), start_at, cipher));
+            let writer = Box::new(body::writer(file.file.clone(), start_at, cipher));
             *stage = Stage::Block { writer, number: 0 };
             Ok(usize::try_from(start).unwrap_or(usize::MAX))
         }
@@ -133,7 +135,7 @@ fn step(
                 return Ok(HEAD + size);
             }
             if let Stage::Block { writer, .. } = std::mem::replace(stage, Stage::End) {
-                file.len = writer.finish().map_err(StorageError::io("write", &file.path))?;
+                file.len = writer.finish().map_err(StorageError::io("write", &file.path))?.len;
             }
             Ok(HEAD)
         }

@@ -5,10 +5,10 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use cluster_archive::blocks::{BLOCK, HEAD, checksum};
 use cluster_daemon::lock;
 
 use super::SnapshotFile;
-use super::blocks::{BLOCK, HEAD, checksum};
 use crate::cipher::{FileCipher, TAG};
 use crate::disk::DiskFile;
 use crate::error::StorageError;

@@ -1,5 +1,7 @@
 use std::path::Path;
 
+use cluster_archive::blocks::BLOCK;
+
 use super::*;
 use crate::disk::sim::{Loss, SimDisk};
 use crate::tests::fixture::{big_state, meta_at};
@@ -195,7 +197,7 @@ mod sealed {
     fn one_of_several_blocks_that_does_not_fit_is_an_error() {
         let (keys, disk) = (keys(), SimDisk::default());
         let store = open_with(&disk, &keys).unwrap();
-        disk.limit_space(blocks::BLOCK as u64 / 2);
+        disk.limit_space(BLOCK as u64 / 2);
         let error = store.write(&meta_at(1, 5), &noise(20_000)).map(|_| ()).unwrap_err();
         assert!(error.chain().contains("cannot write the snapshot"), "{}", error.chain());
         assert!(disk.paths().is_empty(), "an unfinished snapshot was left behind");
@@ -210,7 +212,7 @@ mod sealed {
             let disk = written(&ours, &state);
             let store = open_with(&disk, &ours).unwrap();
             let (meta, file) = store.current().unwrap();
-            assert!(file.len as usize > (blocks - 1) * blocks::BLOCK, "{}", file.len);
+            assert!(file.len as usize > (blocks - 1) * BLOCK, "{}", file.len);
             let plain = store.plain(file).unwrap();
             let mut bytes = vec![0; plain.len as usize];
             plain.file.read_at(&mut bytes, 0).unwrap();

@@ -44,7 +44,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     // The replicated log of the managers, and what runs on it.
-    ("cluster-raft", &["cluster-model", "cluster-pb", "cluster-daemon"]),
+    ("cluster-raft", &["cluster-model", "cluster-archive", "cluster-pb", "cluster-daemon"]),
     // Programs, on top and never on each other.
     (
         "cluster-manager",
