@@ -2,9 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use clap::Parser as _;
+use cluster_daemon::lock;
 use cluster_identity::net::Net;
 use cluster_manager::cli::Cli;
 use cluster_manager::context::Context;
@@ -114,7 +115,7 @@ impl ManagerHost {
 
     /// What the running manager shares; `None` while it does not run or has only begun.
     pub fn context(&self) -> Option<Context> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.shown).clone()
     }
 
     fn cli(&self) -> Cli {
@@ -177,7 +178,7 @@ impl ManagerHost {
 }
 
 fn show(shown: &Shown, context: Option<Context>) {
-    *shown.lock().unwrap_or_else(PoisonError::into_inner) = context;
+    *lock(shown) = context;
 }
 
 /// Makes `to` hold the files and folders of `from`, and nothing else.

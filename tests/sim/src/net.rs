@@ -11,10 +11,11 @@ mod stream;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use cluster_identity::net::{Accept, Listener, Network, Socket};
 use futures::future::BoxFuture;
 
@@ -138,7 +139,7 @@ impl Wires {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// The network as host `host` uses it.

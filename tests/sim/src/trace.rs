@@ -1,6 +1,8 @@
 //! What happened, as one number: two runs that did the same show the same.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use cluster_daemon::lock;
 
 /// FNV-1a over everything that is told; clones share it.
 #[derive(Clone)]
@@ -26,7 +28,7 @@ impl Trace {
 
     /// Bytes that arrived.
     pub fn segment(&self, now: u64, from: usize, to: usize, bytes: &[u8]) {
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = lock(&self.0);
         Self::mix(&mut inner, &now.to_le_bytes());
         Self::mix(&mut inner, &[from.to_le_bytes()[0], to.to_le_bytes()[0]]);
         Self::mix(&mut inner, bytes);
@@ -38,7 +40,7 @@ impl Trace {
 
     /// Anything else, in words.
     pub fn event(&self, now: u64, text: &str) {
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = lock(&self.0);
         Self::mix(&mut inner, &now.to_le_bytes());
         Self::mix(&mut inner, text.as_bytes());
         if let Some(lines) = &mut inner.lines {
@@ -47,11 +49,11 @@ impl Trace {
     }
 
     pub fn hash(&self) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).hash
+        lock(&self.0).hash
     }
 
     pub fn lines(&self) -> Vec<String> {
-        let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let inner = lock(&self.0);
         inner.lines.clone().unwrap_or_default()
     }
 }

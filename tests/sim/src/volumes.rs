@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cluster_daemon::lock;
 use cluster_model::volume::PartCopy;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::{Observed, State};
@@ -31,7 +32,7 @@ pub struct Shelves(Arc<Mutex<BTreeMap<String, PathBuf>>>);
 
 impl Shelves {
     pub fn add(&self, node: &str, folder: &Path) {
-        let mut folders = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut folders = lock(&self.0);
         folders.insert(node.to_owned(), folder.to_owned());
     }
 }
@@ -48,7 +49,7 @@ impl Carrier for Shelves {
             node.volumes.holds.idle(&from).await;
         }
         tokio::time::sleep(COPYING).await;
-        let folders = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let folders = lock(&self.0);
         let other = folders.get(&item.node_id).ok_or("nobody knows the other node")?;
         let to = DataDir::new(other).part(&named(&item.to)?);
         let copied = fs::create_dir_all(&to).and_then(|()| match fs::read(from.join(LOG)) {

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster_daemon::{OnError, Scope};
+use cluster_daemon::{OnError, Scope, lock};
 use cluster_identity::net::Net;
 use cluster_identity::{Identity, KeyAndCsr, TlsIdentity};
 use cluster_image::{Image, ImageConfig, Progress, Reference};
@@ -225,7 +225,7 @@ impl Images for Pulled {
         reference: &Reference,
         _progress: watch::Sender<Progress>,
     ) -> Result<Image, cluster_image::Error> {
-        let registry = *self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let registry = *lock(&self.registry);
         if !registry.delay.is_zero() {
             tokio::time::sleep(registry.delay).await;
         }

@@ -1,8 +1,10 @@
 //! Which nodes are left alone, and since when.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use cluster_daemon::lock;
 
 /// Shared by all who do something to nodes and all who judge what nodes do.
 #[derive(Debug)]
@@ -34,7 +36,7 @@ impl Conditions {
 
     /// How long nothing was done to the node, nor undone.
     pub fn quiet_for(&self, node: &str) -> Duration {
-        let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let nodes = lock(&self.nodes);
         match nodes.get(node) {
             Some(state) if state.faults > 0 => Duration::ZERO,
             Some(state) => state.since.elapsed(),
@@ -44,12 +46,12 @@ impl Conditions {
 
     /// Whether a fault is under way there.
     pub fn is_impaired(&self, node: &str) -> bool {
-        let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let nodes = lock(&self.nodes);
         nodes.get(node).is_some_and(|state| state.faults > 0)
     }
 
     fn change(&self, node: &str, change: impl FnOnce(&mut State)) {
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = lock(&self.nodes);
         let new = State { faults: 0, since: Instant::now() };
         let state = nodes.entry(node.to_owned()).or_insert(new);
         change(state);

@@ -19,9 +19,10 @@ mod writer;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use cluster_daemon::lock;
 use cluster_identity::{Context, TlsClient, TlsIdentity};
 use cluster_lab::Lab;
 use rand::rngs::StdRng;
@@ -83,7 +84,7 @@ impl Shared {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     pub fn is_calm(&self) -> bool {

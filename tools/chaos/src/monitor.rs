@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use cluster_daemon::lock;
 use cluster_lab::{Lab, NodeState, Role};
 
 use crate::census::Census;
@@ -61,7 +62,7 @@ impl Monitor {
         self.stop.store(true, Ordering::Release);
         // A panic there is told on stderr, and what was seen before it counts.
         let _ = self.thread.join();
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = lock(&self.watched);
         std::mem::take(&mut *watched)
     }
 }
@@ -86,7 +87,7 @@ impl Looking {
             if gauged.is_none_or(|at| at.elapsed() >= GAUGE_PERIOD) {
                 gauged = Some(Instant::now());
                 let at = self.shared.began.elapsed();
-                let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut watched = lock(&self.watched);
                 for node in &status {
                     watched.gauges.take(at, node, &self.lab.data_path(&node.name));
                 }
@@ -99,7 +100,7 @@ impl Looking {
             if let Ok(live) = self.census.take(&self.lab, &workers) {
                 let seen = Seen { conditions: &self.conditions, shared: &self.shared };
                 let objections = self.judge.feed(&live, &seen);
-                let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut watched = lock(&self.watched);
                 watched.objections.extend(objections);
                 watched.judged = self.judge.judged;
                 watched.samples += 1;
@@ -128,7 +129,7 @@ impl Looking {
         let log = String::from_utf8_lossy(&log);
         let last = log.lines().rev().find(|line| line.contains("ERROR")).unwrap_or_default();
         let detail = format!("the daemon of {node} {how}, and nobody killed it; it said: {last}");
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = lock(&self.watched);
         watched.objections.push(Objection::new("stopped", detail));
         let _ = self.lab.start_agent(node);
     }

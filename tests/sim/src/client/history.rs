@@ -1,6 +1,8 @@
 //! What users asked and what they were told.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use cluster_daemon::lock;
 
 use crate::os;
 
@@ -63,12 +65,12 @@ pub struct History(Arc<Mutex<Vec<Call>>>);
 impl History {
     pub(super) fn add(&self, begun: u64, what: What) {
         let call = Call { begun, over: os::elapsed(), what };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(call);
+        lock(&self.0).push(call);
     }
 
     /// Runs something on what happened since the `from`th call.
     pub fn since<T>(&self, from: usize, look: impl FnOnce(&[Call]) -> T) -> T {
-        let calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let calls = lock(&self.0);
         look(calls.get(from..).unwrap_or_default())
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use cluster_raft::disk::sim::Loss;
 use cluster_runtime::{Script, State};
 
@@ -176,7 +177,7 @@ impl Sim {
 
     fn set_registry(&mut self, worker: usize, registry: Registry) {
         let shared = &self.workers[worker - self.managers.len()].registry;
-        *shared.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = registry;
+        *lock(shared) = registry;
     }
 
     fn end_one(&mut self, worker: usize, code: u8) {

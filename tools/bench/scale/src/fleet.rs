@@ -3,10 +3,11 @@
 use std::any::Any;
 use std::error::Error as _;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use cluster_daemon::lock;
 use cluster_identity::{
     ChannelOptions, Identity, JoinToken, KeyAndCsr, Role, TlsClient, TlsIdentity, connect_lazy,
     now_unix,
@@ -61,7 +62,7 @@ impl Shared {
     }
 
     pub fn keep(&self, connection: impl Any + Send) {
-        let mut frozen = self.frozen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut frozen = lock(&self.frozen);
         frozen.push(Box::new(connection));
     }
 }

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
+use cluster_daemon::lock;
 use cluster_model::{ServiceId, TaskId};
 
 const SHARDS: usize = 64;
@@ -134,8 +135,4 @@ impl Ledger {
     fn shard(&self, task: TaskId) -> MutexGuard<'_, HashMap<TaskId, Entry>> {
         lock(&self.shards[task.0 as usize % SHARDS])
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
