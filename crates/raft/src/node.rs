@@ -59,6 +59,12 @@ pub enum StartError {
     Consensus(String),
 }
 
+impl StartError {
+    fn consensus(error: impl std::fmt::Display) -> Self {
+        Self::Consensus(error.to_string())
+    }
+}
+
 /// Why a cluster was not bootstrapped.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
@@ -96,6 +102,33 @@ pub(super) struct Inner {
 impl From<Arc<Inner>> for RaftNode {
     fn from(inner: Arc<Inner>) -> Self {
         Self { inner }
+    }
+}
+
+/// What consensus keeps in its folder.
+struct Files {
+    snapshots: SnapshotStore,
+    machine: Machine,
+    log: Log,
+    thread: LogThread,
+    recall: Recall,
+}
+
+impl Files {
+    /// Blocks while the state is read.
+    fn open(config: RaftConfig, published: Published) -> Result<Self, StorageError> {
+        let RaftConfig { dir, disk, keys, node_id, .. } = config;
+        let owner = Owner { cluster_id: config.cluster_id.0, node_id: node_id.0 };
+        let folder = dir.join("snapshots");
+        let snapshots =
+            SnapshotStore::open_with(disk.clone(), &folder, owner.cluster_id, keys.clone())?;
+        let machine =
+            Machine::open(snapshots.clone(), published, config.commands, config.background)?;
+        let folder = log::folder(&dir);
+        let (log, thread) =
+            Log::open_with(disk.clone(), &folder, owner, config.log, config.threads, keys)?;
+        let recall = Recall::open(node_id, disk, dir)?;
+        Ok(Self { snapshots, machine, log, thread, recall })
     }
 }
 
@@ -140,7 +173,7 @@ impl Drop for OwnThreads {
 impl RaftNode {
     /// Opens the files and takes part. A manager of no group yet waits to be bootstrapped or added.
     ///
-    /// Boxed here, because an `async` function is compiled with whoever waits for it, and all of openraft with this one.
+    /// Boxed here, because an `async` function is compiled with its caller, and all of openraft with this one.
     pub fn start(
         config: RaftConfig,
         connector: Connector,
@@ -151,29 +184,13 @@ impl RaftNode {
     async fn open(config: RaftConfig, connector: Connector) -> Result<Self, StartError> {
         let lock = lock_folder(&config.dir)?;
         let settings = Arc::new(config.openraft().map_err(StartError::Config)?);
-        let owner = Owner { cluster_id: config.cluster_id.0, node_id: config.node_id.0 };
-        let (dir, log_settings, threads) = (config.dir.clone(), config.log, config.threads);
-        let (disk, commands) = (config.disk.clone(), config.commands);
-        let (keys, background) = (config.keys.clone(), config.background.clone());
-        let recall_disk = config.disk.clone();
         let published = Published::new();
-        let machine_published = published.clone();
-        let opening = cluster_daemon::blocking(move || {
-            let snapshots = SnapshotStore::open_with(
-                disk.clone(),
-                &dir.join("snapshots"),
-                owner.cluster_id,
-                keys.clone(),
-            )?;
-            let machine =
-                Machine::open(snapshots.clone(), machine_published, commands, background)?;
-            let folder = log::folder(&dir);
-            let (log, thread) = Log::open_with(disk, &folder, owner, log_settings, threads, keys)?;
-            let recall = Recall::open(NodeId(owner.node_id), recall_disk, dir)?;
-            Ok::<_, StorageError>((snapshots, machine, log, thread, recall))
+        let opening = cluster_daemon::blocking({
+            let (config, published) = (config.clone(), published.clone());
+            move || Files::open(config, published)
         });
-        let (snapshots, machine, log, thread, recall) =
-            opening.await.map_err(|error| StartError::Consensus(error.to_string()))??;
+        let Files { snapshots, machine, log, thread, recall } =
+            opening.await.map_err(StartError::consensus)??;
 
         let threads = match config.threads {
             Threads::Own => Some(OwnThreads::start().map_err(StartError::Runtime)?),
@@ -181,7 +198,7 @@ impl RaftNode {
         };
         let handle = threads.as_ref().and_then(OwnThreads::handle).unwrap_or_else(Handle::current);
         let peers = Peers::new(connector, handle.clone());
-        let understood = Understood::new(config.node_id, commands);
+        let understood = Understood::new(config.node_id, config.commands);
         let network = Network {
             peers: peers.clone(),
             understood: understood.clone(),
@@ -191,17 +208,7 @@ impl RaftNode {
         let id = config.node_id.0;
         let starting =
             handle.spawn(async move { Raft::new(id, settings, network, store, machine).await });
-        let raft = match starting.await {
-            Ok(Ok(raft)) => raft,
-            failed => {
-                let reason = match failed {
-                    Ok(Err(fatal)) => fatal.to_string(),
-                    Err(error) => error.to_string(),
-                    Ok(Ok(_)) => String::new(),
-                };
-                return Err(StartError::Consensus(reason));
-            }
-        };
+        let raft = starting.await.map_err(StartError::consensus)?.map_err(StartError::consensus)?;
         handle.spawn(recall::listen(raft.clone(), recall.clone()));
         let stored = (log.clone(), snapshots.clone());
         let others = recall::other_voters(&raft, id).await;
@@ -210,13 +217,36 @@ impl RaftNode {
         let asking =
             recall::take_part(raft.clone(), recall.clone(), stored, others, config.timing.recall);
         if alone {
-            // Whoever founds a cluster goes on at once.
+            // A manager that founds a cluster goes on at once.
             asking.await;
         } else {
             handle.spawn(asking);
         }
-        let leadership = watch::Sender::new(Leadership::default());
-        let fatal = watch::Sender::new(None);
+        let (readers, waiting) = mpsc::channel(read::READERS_MAX);
+        let running = Mutex::new(Some(Running { threads, thread, _lock: lock }));
+        let inner = Inner {
+            config,
+            raft,
+            peers,
+            understood,
+            recall,
+            published,
+            snapshots,
+            leadership: watch::Sender::new(Leadership::default()),
+            fatal: watch::Sender::new(None),
+            log,
+            readers,
+            changing: tokio::sync::Mutex::default(),
+            running,
+        };
+        let inner = Arc::new(inner);
+        Self::spawn_loops(&inner, &handle, waiting);
+        Ok(Self { inner })
+    }
+
+    /// Starts what runs beside openraft. None of it keeps the node alive.
+    fn spawn_loops(inner: &Arc<Inner>, handle: &Handle, waiting: mpsc::Receiver<Reader>) {
+        let Inner { config, raft, log, published, leadership, fatal, .. } = &**inner;
         let failures = [log.failure(), published.failure.subscribe()];
         handle.spawn(save_what_is_long(
             raft.clone(),
@@ -236,28 +266,8 @@ impl RaftNode {
             fatal.clone(),
             failures,
         ));
-        let (readers, waiting) = mpsc::channel(read::READERS_MAX);
-        let patience = config.timing.heartbeat;
-        let running = Mutex::new(Some(Running { threads, thread, _lock: lock }));
-        let inner = Inner {
-            config,
-            raft,
-            peers,
-            understood,
-            recall,
-            published,
-            snapshots,
-            leadership,
-            fatal,
-            log,
-            readers,
-            changing: tokio::sync::Mutex::default(),
-            running,
-        };
-        let inner = Arc::new(inner);
-        handle.spawn(finish_changes(inner.raft.clone(), Arc::downgrade(&inner)));
-        // Asking must not keep the node alive.
-        let asker = Arc::downgrade(&inner);
+        handle.spawn(finish_changes(raft.clone(), Arc::downgrade(inner)));
+        let asker = Arc::downgrade(inner);
         let ask = move || {
             let node = asker.upgrade().map(Self::from);
             async move {
@@ -267,8 +277,7 @@ impl RaftNode {
                 }
             }
         };
-        handle.spawn(read::ask_for_all(waiting, patience, ask));
-        Ok(Self { inner })
+        handle.spawn(read::ask_for_all(waiting, config.timing.heartbeat, ask));
     }
 
     /// Forms a group of this manager alone and applies the cluster's first command. Repeating it
