@@ -253,7 +253,7 @@ where
             let answer = self.inner.call(request);
             return Either::Left(answer.inspect(move |_| drop(place)).boxed());
         };
-        // What handlers log has the name of who asked.
+        // Lines that handlers log carry the caller's name.
         let span = tracing::info_span!("call", by = name_of(&user));
         if users.admits(&user) {
             let answer = self.inner.call(request).instrument(span);

@@ -13,7 +13,7 @@ use cluster_daemon::telemetry::LogFormat;
 use cluster_setup::address;
 
 use crate::lifecycle::setup::{Init, Join};
-use crate::managers::address::Place;
+use crate::managers::address::OwnAddress;
 
 /// A manager: keeps the cluster's desired state and makes the workers run it.
 ///
@@ -69,7 +69,7 @@ pub struct Cli {
     )]
     pub cluster_name: String,
 
-    /// How often workers of the new cluster speak
+    /// How often workers of the new cluster send a heartbeat
     #[arg(
         long,
         value_name = "DURATION",
@@ -193,7 +193,7 @@ impl Program {
             .disable_help_subcommand(true)
     }
 
-    /// What the command line says cannot be, although each option by itself is well.
+    /// Options that are valid one by one contradict each other.
     pub fn wrong_usage(problem: String) -> clap::Error {
         Self::command().error(ErrorKind::ValueValidation, problem)
     }
@@ -219,8 +219,8 @@ impl Program {
     }
 }
 
-/// Whoever writes an option of a new cluster, and starts none, is mistaken. Variables may stand in a
-/// file for ever: that of a token is taken away once it was used.
+/// An option for a new cluster is a mistake when none is founded. Variables are not: they may stay in a file for
+/// ever, whereas the token's is removed once it was used.
 fn written_for_nothing(matches: &ArgMatches) -> Result<(), clap::Error> {
     let written = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     let missing = |option: &str, needed: &str| {
@@ -244,7 +244,7 @@ fn written_for_nothing(matches: &ArgMatches) -> Result<(), clap::Error> {
 }
 
 impl Cli {
-    /// What clap cannot check by itself; answers the flag and its problem.
+    /// Checks what clap cannot; returns the flag and its problem.
     pub fn check(&self) -> Result<(), String> {
         if self.listen.port() == 0 || self.advertised().port() == 0 {
             return Err(
@@ -282,9 +282,9 @@ impl Cli {
         self.advertise.unwrap_or(self.listen)
     }
 
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> OwnAddress {
         let advertised = self.advertised();
-        Place { advertised, was_found: self.found == Some(advertised) }
+        OwnAddress { advertised, was_found: self.found == Some(advertised) }
     }
 }
 

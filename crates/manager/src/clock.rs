@@ -3,7 +3,7 @@
 //!
 //! It begins with this machine's date. A follower takes the leader's time with the first answer, so what is
 //! written through any manager is judged by the clock that stamped it, and the next leader goes on from there.
-//! Without a leader that tells, and on the leader, it is set anew once it has differed from the date for a
+//! Without a leader that sends it, and on the leader, it is set anew once it has differed from the date for a
 //! minute: the date was corrected after the start, or the machine slept.
 
 use std::sync::Arc;
@@ -21,8 +21,8 @@ const SLACK_MS: u64 = 1000;
 const DATE_STEADY: Duration = Duration::from_secs(60);
 /// And the leader's time: an answer that waited to be read is old.
 const LEADER_STEADY: Duration = Duration::from_secs(5);
-/// A leader says the time several times a second.
-const TOLD_LATELY: Duration = Duration::from_secs(10);
+/// A leader sends its time several times a second.
+const RECEIVED_LATELY: Duration = Duration::from_secs(10);
 const LOOK_PERIOD: Duration = Duration::from_secs(5);
 
 /// Cluster time as of one moment: what is computed together must use one of them.
@@ -60,13 +60,13 @@ impl Reading {
 #[derive(Clone, Debug)]
 pub struct ClusterClock {
     reading: Arc<watch::Sender<Reading>>,
-    told: Arc<watch::Sender<Option<Instant>>>,
+    received: Arc<watch::Sender<Option<Instant>>>,
 }
 
 impl ClusterClock {
     pub fn start() -> Self {
         let reading = Reading { origin: Instant::now(), origin_ms: date_ms(), set: None };
-        Self { reading: Arc::new(watch::Sender::new(reading)), told: Arc::default() }
+        Self { reading: Arc::new(watch::Sender::new(reading)), received: Arc::default() }
     }
 
     pub fn reading(&self) -> Reading {
@@ -96,14 +96,15 @@ impl ClusterClock {
         tracing::warn!(why, seconds, ahead, "cluster time was set");
     }
 
-    /// Follows the date for as long as the manager runs, unless a leader tells the time.
+    /// Follows the date for as long as the manager runs, unless a leader sends its time.
     pub async fn follow_date(self) {
         let mut drift = Drift::default();
         loop {
             tokio::time::sleep(LOOK_PERIOD).await;
             let (now, date_ms) = (Instant::now(), self.date_ms());
-            let is_told = self.told.borrow().is_some_and(|told| now - told < TOLD_LATELY);
-            if is_told {
+            let has_leader =
+                self.received.borrow().is_some_and(|received| now - received < RECEIVED_LATELY);
+            if has_leader {
                 drift = Drift::default();
             } else if drift.lasts(now, self.now_ms(), date_ms, DATE_STEADY) {
                 self.set(date_ms, "it had differed from the date");
@@ -112,23 +113,23 @@ impl ClusterClock {
     }
 }
 
-/// Takes in what one leader says, over one connection.
-pub struct Following {
+/// Receives the time of one leader, over one connection.
+pub struct LeaderTime {
     clock: ClusterClock,
     drift: Drift,
     is_first: bool,
 }
 
-impl Following {
+impl LeaderTime {
     pub fn new(clock: ClusterClock) -> Self {
         Self { clock, drift: Drift::default(), is_first: true }
     }
 
-    /// The leader's time as it said it; none from an older release.
+    /// The time that the leader sent; older releases send none.
     pub fn take(&mut self, leader_ms: Option<u64>) {
         let Some(leader_ms) = leader_ms else { return };
         let now = Instant::now();
-        self.clock.told.send_replace(Some(now));
+        self.clock.received.send_replace(Some(now));
         let first = std::mem::take(&mut self.is_first);
         let patience = if first { Duration::ZERO } else { LEADER_STEADY };
         if self.drift.lasts(now, self.clock.now_ms(), leader_ms, patience) {
@@ -201,7 +202,7 @@ mod tests {
     fn a_follower_takes_the_leaders_time_at_once_and_no_old_answer() {
         let clock = ClusterClock::start();
         let own_ms = clock.now_ms();
-        let mut following = Following::new(clock.clone());
+        let mut following = LeaderTime::new(clock.clone());
         following.take(None);
         assert!(clock.now_ms() < own_ms + HOUR_MS, "a leader of an older release says nothing");
         following.take(Some(own_ms - 2 * HOUR_MS));

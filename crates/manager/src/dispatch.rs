@@ -11,8 +11,8 @@ pub mod contact;
 mod counts;
 mod endpoints;
 pub mod exec;
-pub mod hearing;
 pub mod images;
+pub mod live_nodes;
 pub mod logs;
 pub mod networks;
 pub mod reports;
@@ -33,8 +33,8 @@ use self::contact::Contact;
 use self::counts::KeptCounts;
 use self::endpoints::EndpointFeed;
 use self::exec::ExecRequests;
-use self::hearing::Hearing;
 use self::images::ImageRequests;
+use self::live_nodes::LiveNodes;
 use self::logs::LogRequests;
 use self::reports::Batch;
 use self::table::SessionTable;
@@ -50,7 +50,7 @@ pub struct Dispatch {
     raft: RaftNode,
     clock: ClusterClock,
     pub sessions: Arc<SessionTable>,
-    pub hearing: Hearing,
+    pub live_nodes: LiveNodes,
     pub logs: Arc<LogRequests>,
     pub images: ImageRequests,
     pub execs: ExecRequests,
@@ -79,7 +79,7 @@ impl Dispatch {
         let dispatch = Self {
             raft: raft.clone(),
             clock: clock.clone(),
-            hearing: Hearing::default(),
+            live_nodes: LiveNodes::default(),
             logs: Arc::new(LogRequests::new(raft, &sessions, &calls)),
             images: ImageRequests::new(raft, peers, &sessions),
             execs: ExecRequests::new(raft, peers, &sessions),

@@ -1,10 +1,10 @@
 //! What only the leader does: planning, judging leases, gathering acknowledgements.
 //!
 //! One scope per term of leadership: losing it drops one value, and every loop under it stops.
-//! A new leader plans only after it has applied all entries of earlier terms. The other managers
-//! meanwhile tell the leader which nodes they hear.
+//! A new leader plans only after it has applied all entries of earlier terms. The other managers meanwhile report
+//! their live nodes to the leader.
 
-mod certificates;
+mod ca_rotation;
 mod liveness;
 mod networks;
 mod planning;
@@ -67,9 +67,9 @@ pub async fn run(context: Context, scope: Scope, mut recovered: bool) {
     }
 }
 
-/// From when on a new leader counts the silence of nodes it has not heard. The leader before it
-/// heard them until it was missed, so a worker that dies with its leader is noticed in time; after
-/// a longer gap, workers are given the time to find a manager.
+/// From when a new leader counts the silence of nodes that it has not seen. The previous leader saw them until it
+/// was missed, so a worker that dies with its leader is noticed in time; after a longer gap, workers get the time to
+/// find a manager.
 fn leases_since(leaderless: Option<Instant>, now: Instant) -> Instant {
     leaderless
         .filter(|missed| now.saturating_duration_since(*missed) <= QUICK_ELECTION)
@@ -90,9 +90,9 @@ fn begin(
             let context = context.clone();
             move || planning::run(context.clone())
         });
-        role.spawn_restarting("certificates", backoff(), {
+        role.spawn_restarting("CA rotation", backoff(), {
             let context = context.clone();
-            move || certificates::run(context.clone())
+            move || ca_rotation::run(context.clone())
         });
         role.spawn_restarting("liveness", backoff(), {
             let context = context.clone();

@@ -40,13 +40,13 @@ pub use crate::managers::standing::Removed;
 
 /// How long what is under way may take to end after a stop signal.
 const DRAIN: Duration = Duration::from_secs(3);
-/// Between refusing new connections and asking the present ones to end: whoever has just connected
-/// gets its request through.
+/// Between refusing new connections and asking the open ones to end: a client that has just connected gets its
+/// request through.
 const LINGER: Duration = Duration::from_millis(300);
 const RESTART_MIN: Duration = Duration::from_secs(1);
 const RESTART_MAX: Duration = Duration::from_secs(60);
 
-/// Runs a manager until it is told to stop or cannot go on. The settings were checked ([`Cli::check`]).
+/// Runs a manager until it receives a stop signal or cannot go on. The settings were checked ([`Cli::check`]).
 pub async fn run(cli: Cli, host: Host) -> anyhow::Result<()> {
     let mut signals = shutdown::Signals::listen()?;
     let data_dir = cli.data_dir.clone();
@@ -108,7 +108,7 @@ fn ended(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A manager that serves; whoever holds it decides when it ends.
+/// A manager that serves; its owner decides when it ends.
 pub struct Manager {
     cli: Cli,
     name: String,
@@ -184,7 +184,7 @@ impl Manager {
             let (raft, data_dir) = (context.raft.clone(), cli.data_dir.clone());
             async move {
                 let reason = raft.went_back().await;
-                // Those who know may be gone at its next start.
+                // The managers that know this may be gone at its next start.
                 standing::mark(&data_dir, &reason);
                 Err::<(), _>(anyhow::anyhow!(reason))
             }
@@ -248,7 +248,7 @@ impl Manager {
         Ok(())
     }
 
-    /// Runs until `stop` says so or it cannot go on, and ends in order.
+    /// Runs until `stop` resolves or it cannot go on, and shuts down in order.
     pub async fn until(self, stop: impl Future<Output: std::fmt::Debug>) -> anyhow::Result<()> {
         let raft = &self.context.raft;
         let result = tokio::select! {

@@ -3,8 +3,8 @@
 use cluster_model::{Cluster, Manager, Node, NodeId, Service, State, Task};
 use cluster_wire::{Code, Failure};
 
-/// Shortest id prefix that is looked up. Whoever removes `db` twice must not hit a service whose id
-/// happens to begin so: six characters are 29 bits.
+/// Shortest id prefix that is looked up. A user who removes `db` twice must not hit a service whose id happens to
+/// begin so: six characters are 29 bits.
 const PREFIX_MIN: usize = 6;
 
 pub fn cluster(state: &State) -> Result<&Cluster, Failure> {
@@ -39,40 +39,40 @@ pub fn node<'a>(state: &'a State, text: &str) -> Result<&'a Node, Failure> {
 }
 
 /// A machine of the cluster.
-pub enum Member<'a> {
+pub enum AnyNode<'a> {
     Manager(NodeId, &'a Manager),
     Worker(&'a Node),
 }
 
-impl Member<'_> {
+impl AnyNode<'_> {
     fn id(&self) -> NodeId {
         match self {
-            Member::Manager(id, _) => *id,
-            Member::Worker(node) => node.id,
+            AnyNode::Manager(id, _) => *id,
+            AnyNode::Worker(node) => node.id,
         }
     }
 
     fn name(&self) -> &str {
         match self {
-            Member::Manager(_, manager) => &manager.name,
-            Member::Worker(node) => &node.name,
+            AnyNode::Manager(_, manager) => &manager.name,
+            AnyNode::Worker(node) => &node.name,
         }
     }
 }
 
-/// A manager or a worker. Both daemons of one machine may have its name: then only ids tell.
-pub fn member<'a>(state: &'a State, text: &str) -> Result<Member<'a>, Failure> {
+/// A manager or a worker. Both daemons of one machine may have its name: then an id is needed.
+pub fn any_node<'a>(state: &'a State, text: &str) -> Result<AnyNode<'a>, Failure> {
     let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
-    let managers = managers.map(|(id, manager)| Member::Manager(*id, manager));
-    let members: Vec<Member<'a>> = managers.chain(state.nodes().map(Member::Worker)).collect();
+    let managers = managers.map(|(id, manager)| AnyNode::Manager(*id, manager));
+    let nodes: Vec<AnyNode<'a>> = managers.chain(state.nodes().map(AnyNode::Worker)).collect();
     let id = text.parse::<NodeId>().ok();
-    let exact = |member: &Member<'_>| Some(member.id()) == id || member.name() == text;
-    match members.iter().filter(|member| exact(member)).count() {
-        0 => by_prefix("node", text, members.into_iter(), |member| member.id().to_string()),
-        1 => members.into_iter().find(exact).ok_or_else(|| Failure::not_found("node", text)),
+    let exact = |node: &AnyNode<'_>| Some(node.id()) == id || node.name() == text;
+    match nodes.iter().filter(|node| exact(node)).count() {
+        0 => by_prefix("node", text, nodes.into_iter(), |node| node.id().to_string()),
+        1 => nodes.into_iter().find(exact).ok_or_else(|| Failure::not_found("node", text)),
         _ => {
             let ids: Vec<String> =
-                members.iter().filter(|member| exact(member)).map(|m| m.id().to_string()).collect();
+                nodes.iter().filter(|node| exact(node)).map(|m| m.id().to_string()).collect();
             let message =
                 format!("a manager and a worker are both called that: {}", ids.join(", "));
             Err(Failure::new(Code::Ambiguous, message))

@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 /// others where the processor is short, and nothing where it is not.
 const USERS_NICE: i32 = 5;
 
-/// The cluster has removed this manager: another start would hear the same.
+/// The cluster has removed this manager: another start would end the same way.
 const REMOVED: u8 = 4;
 
 fn main() -> ExitCode {

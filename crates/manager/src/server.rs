@@ -1,13 +1,12 @@
-//! One port, several doors: consensus, who keeps the cluster alive, and everybody else.
+//! One port, three servers: for managers, for workers, and for everybody else.
 //!
-//! Managers are served on the threads of consensus: thousands of workers that come back at once would
-//! keep votes and heartbeats waiting longer than openraft waits for an answer. Workers are served on
-//! the manager's own threads. Users, and strangers who show no certificate, are served on threads of
-//! their own that step back for those, so that a flood of requests costs users their time long before it
-//! costs a node its lease. Handshakes have threads of their own too: else thousands of workers that connect
-//! at once keep the pings of open sessions waiting, until those are given up and opened again as well. What
-//! users ask of a follower it asks of the leader as a manager. Which door a connection takes is known from its
-//! certificate, after the handshake.
+//! Managers are served on the threads of consensus: thousands of workers that reconnect at once would delay votes
+//! and heartbeats longer than openraft waits for a response. Workers are served on the manager's main threads.
+//! Users, and strangers who show no certificate, are served on threads of lower priority, so that a flood of
+//! requests slows users down long before it costs a node its lease. Handshakes have threads of their own too:
+//! otherwise thousands of workers that connect at once delay the pings of open sessions, until those are given up
+//! and reopened as well. A follower forwards a user's request to the leader as a manager. The certificate decides,
+//! after the handshake, which server (`Door`) gets a connection.
 
 mod contacts;
 
@@ -54,8 +53,8 @@ const CONNECTION_WINDOW: u32 = 1024 * 1024;
 /// Connections of users that are open at once, and never more than a quarter of the files that the
 /// process may open: workers, managers and the log need theirs. One beyond is closed at once.
 const USERS_MAX: usize = 4096;
-/// The same for strangers, who want a certificate (a joining machine, or one whose certificate expired),
-/// and for nodes that were removed and have yet to hear it.
+/// The same for strangers, who want a certificate (a joining machine, or one whose certificate expired), and for
+/// nodes that were removed and do not know it yet.
 const STRANGERS_MAX: usize = 256;
 /// After so long a stranger's connection breaks: each asks one question.
 const STRANGER_STAYS: Duration = Duration::from_secs(30);
@@ -167,7 +166,7 @@ struct Usher {
     users_room: Arc<Semaphore>,
     strangers_room: Arc<Semaphore>,
     /// A flood must not become one of log lines.
-    told: LogGate,
+    log_gate: LogGate,
 }
 
 impl Usher {
@@ -180,8 +179,8 @@ impl Usher {
     ) -> Self {
         let users_room = Arc::new(Semaphore::new(users_max));
         let strangers_room = Arc::new(Semaphore::new(strangers_max));
-        let told = LogGate::default();
-        Self { identity, users, doors, users_room, strangers_room, told }
+        let log_gate = LogGate::default();
+        Self { identity, users, doors, users_room, strangers_room, log_gate }
     }
 
     /// When no more come it waits: a door that saw the end of its connections would take it for the end
@@ -220,7 +219,7 @@ impl Usher {
             }
             return;
         }
-        if let Some(suppressed) = self.told.pass(Instant::now()) {
+        if let Some(suppressed) = self.log_gate.pass(Instant::now()) {
             let addr = connection.info().addr;
             tracing::warn!(%addr, suppressed, "too many connections of users: closed the newest");
         }
@@ -327,7 +326,7 @@ mod tests {
         assert!(removed.unwrap().is_err());
         assert!(users.try_recv().is_err());
         assert!(workers.try_recv().is_err() && managers.try_recv().is_err());
-        // Whoever leaves makes room.
+        // A closed connection makes room.
         drop((first, held));
         let _third = dial(member(Role::Admin, "a3"), &address);
         let (role, mut third) = came(&mut users).await;
@@ -355,7 +354,7 @@ mod tests {
         let server = TlsServer::new(&own, Protocol::Grpc);
         let connection = timeout(SOON, server.accept(socket, addr)).await.unwrap().unwrap();
         let mut connection = connection.breaking_after(Duration::from_millis(20));
-        // Its preface may be there; after that it says nothing.
+        // Its preface may be there; after that it sends nothing.
         let ended = timeout(SOON, async {
             let mut bytes = [0; 1024];
             loop {

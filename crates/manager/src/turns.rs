@@ -44,8 +44,8 @@ impl Turns {
         Self { what, turn: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Computes beside other requests. The turn lasts as long as the computation, whoever still
-    /// waits for it.
+    /// Computes without blocking other requests. The turn lasts as long as the computation, even if the caller has
+    /// left.
     pub async fn take<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -87,7 +87,7 @@ mod tests {
             _ = first => panic!("it was not released"),
             Some(()) = begins.recv() => {}
         }
-        // Who asked has left; the second waits all the same.
+        // The first caller has left; the second waits all the same.
         let second = turns.take(|| 2);
         tokio::pin!(second);
         assert!(futures::poll!(&mut second).is_pending());

@@ -1,5 +1,5 @@
-//! How each manager is doing beyond being heard: its version, its scheduled snapshots, and whether it
-//! is busy. In memory only: each knows its own, followers tell the leader with what they hear.
+//! How each manager is doing: its version, its scheduled snapshots, and whether it is busy. In memory only: each
+//! knows its own, and followers report it to the leader with their live nodes.
 
 mod busy;
 
@@ -11,21 +11,21 @@ use cluster_daemon::lock;
 use cluster_model::NodeId;
 use cluster_pb::peer::v1::ManagerWellbeing;
 
-use self::busy::{Busy, Turns};
+use self::busy::{Busy, Lateness};
 
-/// For so long a manager tells that it was busy.
-const BUSY_TOLD: Duration = Duration::from_secs(10);
+/// For this long a manager reports that it was busy.
+const BUSY_REPORTED: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Wellbeing {
     own: Mutex<ManagerWellbeing>,
-    /// With when they told.
+    /// With the time of their report.
     others: Mutex<BTreeMap<NodeId, (Instant, ManagerWellbeing)>>,
     /// Since when this manager leads, if it does.
     leads_since: Mutex<Option<Instant>>,
     /// Why a dead manager is not replaced, if one should be.
     held: Mutex<String>,
-    turns: Mutex<Turns>,
+    turns: Mutex<Lateness>,
 }
 
 impl Wellbeing {
@@ -41,7 +41,7 @@ impl Wellbeing {
         own
     }
 
-    /// What has its turn now has its next at `due`, if there is time. Answers whether this one came late.
+    /// What has its turn now has its next at `due`, if there is time. Returns whether this one came late.
     pub fn next_turn(&self, due: Instant) -> bool {
         lock(&self.turns).next(Instant::now(), due)
     }
@@ -50,10 +50,10 @@ impl Wellbeing {
     pub fn in_doubt_until(&self, grace: Duration) -> Option<Instant> {
         let own = lock(&self.turns).busy(Instant::now());
         let others = lock(&self.others);
-        let others = others.values().filter_map(|(told, wellbeing)| {
+        let others = others.values().filter_map(|(reported, wellbeing)| {
             let age = Duration::from_millis(wellbeing.busy_age_ms?);
             let late = Duration::from_millis(wellbeing.busy_late_ms);
-            Some(Busy { last: told.checked_sub(age)?, late })
+            Some(Busy { last: reported.checked_sub(age)?, late })
         });
         own.into_iter().chain(others).map(|busy| busy.in_doubt_until(grace)).max()
     }
@@ -68,16 +68,16 @@ impl Wellbeing {
         lock(&self.own).snapshot_failure = why;
     }
 
-    /// Another manager told.
-    pub fn told(&self, id: NodeId, wellbeing: ManagerWellbeing) {
+    /// Records another manager's report.
+    pub fn reported(&self, id: NodeId, wellbeing: ManagerWellbeing) {
         lock(&self.others).insert(id, (Instant::now(), wellbeing));
     }
 
     pub fn of(&self, id: NodeId) -> ManagerWellbeing {
-        let Some((told, mut wellbeing)) = lock(&self.others).get(&id).cloned() else {
+        let Some((reported, mut wellbeing)) = lock(&self.others).get(&id).cloned() else {
             return ManagerWellbeing::default();
         };
-        let age = |age_ms| busy_age_ms(told.elapsed() + Duration::from_millis(age_ms));
+        let age = |age_ms| busy_age_ms(reported.elapsed() + Duration::from_millis(age_ms));
         wellbeing.busy_age_ms = wellbeing.busy_age_ms.and_then(age);
         wellbeing
     }
@@ -96,12 +96,12 @@ impl Wellbeing {
         *lock(&self.leads_since)
     }
 
-    /// Notes why a dead manager is not replaced; whether that is news.
+    /// Notes why a dead manager is not replaced; returns whether the reason is new.
     pub fn hold(&self, why: &str) -> bool {
         let mut held = lock(&self.held);
-        let news = *held != why;
+        let is_new = *held != why;
         why.clone_into(&mut held);
-        news
+        is_new
     }
 
     pub fn held(&self) -> String {
@@ -111,7 +111,7 @@ impl Wellbeing {
 
 /// How long ago it was busy, unless that is past.
 fn busy_age_ms(age: Duration) -> Option<u64> {
-    u64::try_from(age.as_millis()).ok().filter(|_| age < BUSY_TOLD)
+    u64::try_from(age.as_millis()).ok().filter(|_| age < BUSY_REPORTED)
 }
 
 #[cfg(test)]
@@ -123,22 +123,22 @@ mod tests {
         let (follower, leader) = (Wellbeing::default(), Wellbeing::default());
         let late = |manager: &Wellbeing| {
             manager.next_turn(Instant::now().checked_sub(Duration::from_secs(1)).unwrap());
-            assert!(manager.next_turn(Instant::now() + BUSY_TOLD));
+            assert!(manager.next_turn(Instant::now() + BUSY_REPORTED));
         };
         let in_doubt_until = |manager: &Wellbeing| manager.in_doubt_until(Duration::ZERO);
         assert_eq!((in_doubt_until(&follower), follower.own().busy_age_ms), (None, None));
         late(&follower);
         let busy = in_doubt_until(&follower).unwrap();
-        leader.told(NodeId(2), follower.own());
-        let heard = in_doubt_until(&leader).unwrap();
-        assert!(heard >= busy && heard <= Instant::now());
-        assert!(leader.in_doubt_until(BUSY_TOLD).unwrap() >= heard + Duration::from_secs(1));
+        leader.reported(NodeId(2), follower.own());
+        let known = in_doubt_until(&leader).unwrap();
+        assert!(known >= busy && known <= Instant::now());
+        assert!(leader.in_doubt_until(BUSY_REPORTED).unwrap() >= known + Duration::from_secs(1));
         assert!(leader.of(NodeId(2)).busy_age_ms.is_some());
         assert_eq!(leader.own().busy_age_ms, None, "its own turns are another matter");
 
         late(&leader);
-        assert!(in_doubt_until(&leader) > Some(heard), "the latest counts");
-        leader.told(NodeId(2), Wellbeing::default().own());
+        assert!(in_doubt_until(&leader) > Some(known), "the latest counts");
+        leader.reported(NodeId(2), Wellbeing::default().own());
         assert_eq!(leader.of(NodeId(2)).busy_age_ms, None);
     }
 }

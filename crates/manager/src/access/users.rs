@@ -16,7 +16,7 @@ use cluster_raft::RaftNode;
 use cluster_wire::{Code, Failure};
 use tokio::sync::watch;
 
-/// A manager that is behind hears of a new user within this time, or the connection ends.
+/// A manager that is behind learns of a new user within this time, or the connection ends.
 const KNOWN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Cheap to clone.
@@ -30,10 +30,10 @@ pub struct Users {
 impl Users {
     /// Those of the state, and what must run for connections to end.
     pub fn of(raft: &RaftNode) -> (Self, impl Future<Output = Infallible> + use<>) {
-        let (tell, changed) = watch::channel(0);
+        let (notify, changed) = watch::channel(0);
         let state = raft.clone();
         let admits = move |peer: &Peer| {
-            // One that has yet to hear of its cluster knows nobody.
+            // A manager that has no cluster in its state yet knows no user.
             let admits = |state: &State| {
                 state.cluster().is_some() && state.admits(peer.user.as_deref(), &peer.node_id)
             };
@@ -44,7 +44,7 @@ impl Users {
             let mut feed = raft.feed();
             while feed.changed().await.is_ok() {
                 let version = raft.look(|view| view.state.users_version());
-                tell.send_if_modified(|known| std::mem::replace(known, version) != version);
+                notify.send_if_modified(|known| std::mem::replace(known, version) != version);
             }
             pending().await
         };

@@ -172,7 +172,7 @@ async fn join(context: &Context, request: JoinRequest) -> Result<JoinResponse, F
     check_clock(request.now_ms, view.state.cert_validity_s())?;
     let ca_key = SecretPem::new(cluster.ca_key.expose());
     let asked = NodeId(id_of_joiner(&ca_key, &request.name, &request.csr_der));
-    // Who was removed and asks again is a new node. A manager is registered later, by `JoinGroup`.
+    // A removed node that asks again is a new node. A manager is registered later, by `JoinGroup`.
     let is_new = role == Role::Manager || view.state.is_revoked(asked);
     let node_id = if is_new { NodeId(mint()) } else { asked };
     let subject =
@@ -202,8 +202,8 @@ async fn join(context: &Context, request: JoinRequest) -> Result<JoinResponse, F
     })
 }
 
-/// Accepts the whole token or its secret part. What is wrong with a wrong one is said only as far
-/// as it helps an honest caller: the right secret for the other role is recognised.
+/// Accepts the whole token or its secret part. An error reveals only what helps an honest caller: the right secret
+/// for the other role is recognised.
 fn check_token(cluster: &Cluster, role: Role, token: &str) -> Result<(), Failure> {
     let wrong = |message: &str| Failure::new(Code::WrongToken, message);
     let secret = match token.parse::<JoinToken>() {

@@ -59,7 +59,7 @@ impl Dispatcher for DispatcherService {
         request: Request<Streaming<pb::ServeExecRequest>>,
     ) -> Result<Response<Self::ServeExecStream>, Status> {
         let node = node_of(&request)?;
-        let said = self.context.dispatch.execs.served(node, request.into_inner()).await?;
-        Ok(Response::new(Box::pin(ReceiverStream::new(said).map(Ok))))
+        let requests = self.context.dispatch.execs.served(node, request.into_inner()).await?;
+        Ok(Response::new(Box::pin(ReceiverStream::new(requests).map(Ok))))
     }
 }

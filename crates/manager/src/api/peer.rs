@@ -18,15 +18,15 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::node_of;
 use crate::context::Context;
-use crate::dispatch::logs::{QUEUE, Wanted, outgoing};
+use crate::dispatch::logs::{LogSubject, QUEUE, outgoing};
 use crate::dispatch::{archives, exec};
 use crate::managers::admission::{self, Newcomer};
 use crate::managers::{change, survey};
 
-/// A follower tells whom it hears four times a second. One that told nothing for so long, or for a third of
-/// a lease, is lost to its workers, as far as the leader can see.
+/// A follower reports its live nodes four times a second. After this long without a report, or after a third of a
+/// lease, the leader assumes that its workers have lost it.
 const LOST_AFTER: Duration = Duration::from_secs(1);
-/// So late this process itself stood still, and what followers told waits to be read.
+/// A timer this late means that this process stood still, and that reports of followers wait to be read.
 const LATE: Duration = Duration::from_millis(500);
 
 pub struct PeerService {
@@ -52,8 +52,8 @@ impl Peer for PeerService {
         let caller = node_of(&request)?;
         require_member(&self.context, caller)?;
         let (sender, receiver) = mpsc::channel(8);
-        let listening = listen(self.context.clone(), caller, request.into_inner(), sender);
-        self.context.dispatch.calls.spawn("hear", OnError::Log, listening);
+        let receiving = receive_reports(self.context.clone(), caller, request.into_inner(), sender);
+        self.context.dispatch.calls.spawn("hear", OnError::Log, receiving);
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -65,8 +65,8 @@ impl Peer for PeerService {
         let request = request.into_inner().request.ok_or_else(missing)?;
         let unknown = |_| Failure::new(Code::InvalidField, "field `request.service`: is not an id");
         let wanted = match request.task.as_str() {
-            "" => Wanted::Service(request.service.parse().map_err(unknown)?),
-            text => Wanted::Task(text.parse().map_err(unknown)?),
+            "" => LogSubject::Service(request.service.parse().map_err(unknown)?),
+            text => LogSubject::Task(text.parse().map_err(unknown)?),
         };
         let (lines, gathered) = mpsc::channel(QUEUE);
         let (calls, logs) = (&self.context.dispatch.calls, self.context.dispatch.logs.clone());
@@ -139,9 +139,9 @@ impl Peer for PeerService {
         &self,
         _: Request<pb::SurveyManagersRequest>,
     ) -> Result<Response<ListManagersResponse>, Status> {
-        let told = survey::as_leader(&self.context);
+        let survey = survey::as_leader(&self.context);
         let none = || Failure::new(Code::NoLeader, "this manager does not lead");
-        Ok(Response::new(told.ok_or_else(none)?))
+        Ok(Response::new(survey.ok_or_else(none)?))
     }
 
     async fn steer_manager(
@@ -176,9 +176,9 @@ fn require_member(context: &Context, id: NodeId) -> Result<(), Failure> {
     Err(Failure::new(Code::Removed, format!("manager {id} is not in the group")))
 }
 
-/// Hears one follower for as long as this manager leads. Each message is answered, so that the
-/// follower knows that it is heard; answers it does not read hold nothing up and run together.
-async fn listen(
+/// Receives one follower's reports for as long as this manager leads. Each is acknowledged, so that the follower
+/// knows that it reaches the leader; acknowledgements that it does not read are merged and block nothing.
+async fn receive_reports(
     context: Context,
     caller: NodeId,
     mut inbound: Streaming<pb::HeardNodes>,
@@ -187,7 +187,7 @@ async fn listen(
     let mut leadership = context.raft.leadership();
     let mut withdrawn = context.dispatch.endpoints.watch_withdrawn();
     let mut owed = true;
-    let mut telling = Telling::begin(&context, caller);
+    let mut reporter = Reporter::begin(&context, caller);
     loop {
         if !leadership.borrow_and_update().this_node_leads_and_caught_up {
             return;
@@ -195,16 +195,16 @@ async fn listen(
         tokio::select! {
             biased;
             message = inbound.message() => match message {
-                Ok(Some(heard)) => {
+                Ok(Some(report)) => {
                     if let Err(failure) = require_member(&context, caller) {
-                        // Whoever stopped reading needs no answer.
+                        // A follower that stopped reading needs no reply.
                         let _ = sender.try_send(Err(failure.into()));
                         return;
                     }
-                    context.dispatch.hearing.told(caller, &heard.nodes);
-                    telling.told();
-                    if let Some(manager) = heard.manager {
-                        context.wellbeing.told(caller, manager);
+                    context.dispatch.live_nodes.reported(caller, &report.nodes);
+                    reporter.reported();
+                    if let Some(manager) = report.manager {
+                        context.wellbeing.reported(caller, manager);
                     }
                     owed = true;
                 }
@@ -224,27 +224,27 @@ async fn listen(
                 owed = true;
             }
             changed = leadership.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep_until(telling.silent_at) => telling.silent(),
+            () = tokio::time::sleep_until(reporter.silent_at) => reporter.silent(),
         }
     }
 }
 
-/// A manager that tells whom it hears, until this is dropped.
-struct Telling<'a> {
+/// A follower that reports its live nodes, until this is dropped.
+struct Reporter<'a> {
     context: &'a Context,
     manager: NodeId,
     stream: u64,
-    told: std::time::Instant,
+    reported: std::time::Instant,
     silent_at: Instant,
 }
 
-impl<'a> Telling<'a> {
+impl<'a> Reporter<'a> {
     fn begin(context: &'a Context, manager: NodeId) -> Self {
-        let stream = context.dispatch.hearing.begins(manager);
-        let (told, silent_at) = (std::time::Instant::now(), Instant::now());
-        let mut telling = Self { context, manager, stream, told, silent_at };
-        telling.told();
-        telling
+        let stream = context.dispatch.live_nodes.stream_opened(manager);
+        let (reported, silent_at) = (std::time::Instant::now(), Instant::now());
+        let mut reporter = Self { context, manager, stream, reported, silent_at };
+        reporter.reported();
+        reporter
     }
 
     fn lease(&self) -> Duration {
@@ -252,8 +252,8 @@ impl<'a> Telling<'a> {
         Duration::from_millis(state.cluster().map_or(0, |cluster| cluster.lease_ms))
     }
 
-    fn told(&mut self) {
-        self.told = std::time::Instant::now();
+    fn reported(&mut self) {
+        self.reported = std::time::Instant::now();
         self.silent_at = Instant::now() + LOST_AFTER.min(self.lease() / 3);
     }
 
@@ -265,17 +265,17 @@ impl<'a> Telling<'a> {
     }
 
     fn lost(&self) {
-        let hearing = &self.context.dispatch.hearing;
-        let workers = hearing.lost(self.manager, self.stream, self.told, self.lease());
+        let live_nodes = &self.context.dispatch.live_nodes;
+        let workers = live_nodes.lost(self.manager, self.stream, self.reported, self.lease());
         if workers > 0 {
             tracing::info!(manager = %self.manager, workers, "a manager is lost to its workers");
         }
     }
 }
 
-impl Drop for Telling<'_> {
+impl Drop for Reporter<'_> {
     fn drop(&mut self) {
-        // Whoever leads next begins anew.
+        // The next leader starts afresh.
         if self.context.raft.leadership().borrow().this_node_leads_and_caught_up {
             self.lost();
         }

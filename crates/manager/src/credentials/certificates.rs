@@ -180,7 +180,7 @@ pub async fn run(
     }
 }
 
-/// Who was removed is refused from now on.
+/// Removed nodes are refused from now on.
 pub fn deny_removed(tls: &TlsIdentity, state: &State) {
     let revoked = state.security().into_iter().flat_map(|security| security.revoked.keys());
     tls.deny(revoked.map(ToString::to_string).collect::<HashSet<_>>());
@@ -207,8 +207,8 @@ fn addresses(state: &State) -> Vec<String> {
     managers.map(|manager| manager.address.clone()).collect()
 }
 
-/// The context file that founding left here stays good for as long as it is left here: it is the
-/// administrator's way back when every other context expired. Who imports it can reach every manager.
+/// Renews the context file that founding left here, for as long as it is here: it is the administrator's way back
+/// when every other context has expired. It names every manager.
 fn refresh_admin(path: &Path, state: &State) {
     let refreshed = (|| -> anyhow::Result<()> {
         if !path.exists() {
@@ -281,7 +281,7 @@ async fn lock(context: &Context, keys: &KeyStore, view: &View) -> anyhow::Result
     Ok(())
 }
 
-/// Tells the cluster that this manager has done what a change of the CA asks.
+/// Confirms that this manager has done what a rotation of the CA requires.
 async fn confirm(context: &Context, state: &State) -> anyhow::Result<()> {
     let Some(rotation) = state.rotation() else { return Ok(()) };
     if rotation.confirmed.get(&context.node_id) >= Some(&rotation.phase) {

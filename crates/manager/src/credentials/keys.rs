@@ -75,13 +75,13 @@ struct File {
     index: u64,
     /// In the clear, or sealed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    keys: Option<Kept>,
+    keys: Option<StoredKeys>,
     #[serde(skip_serializing_if = "Option::is_none")]
     locked: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Kept {
+struct StoredKeys {
     /// The current one first.
     data: Vec<KeptKey>,
     /// What the manager's private key is sealed with.
@@ -106,11 +106,11 @@ fn is_zero(index: &u64) -> bool {
 pub struct KeyStore {
     dir: PathBuf,
     ring: Keyring,
-    now: Mutex<Now>,
+    now: Mutex<CurrentKeys>,
 }
 
 #[derive(Clone)]
-struct Now {
+struct CurrentKeys {
     lock: Option<UnlockKey>,
     identity: [u8; KEY],
     /// Until the private key is sealed with the new one.
@@ -167,14 +167,21 @@ impl KeyStore {
         let ring = Keyring::new(current, keys);
         let File { epoch, index, .. } = file;
         let retired = HashMap::new();
-        let now = Now { lock, identity, identity_before, epoch, index, retired };
+        let now = CurrentKeys { lock, identity, identity_before, epoch, index, retired };
         Ok(Self { dir: dir.to_owned(), ring, now: Mutex::new(now) })
     }
 
     fn make(dir: &Path) -> Self {
         let identity = *DataKey::generate().expose();
         let retired = HashMap::new();
-        let now = Now { lock: None, identity, identity_before: None, epoch: 0, index: 0, retired };
+        let now = CurrentKeys {
+            lock: None,
+            identity,
+            identity_before: None,
+            epoch: 0,
+            index: 0,
+            retired,
+        };
         let ring = Keyring::new(DataKey::generate(), Vec::new());
         Self { dir: dir.to_owned(), ring, now: Mutex::new(now) }
     }
@@ -217,7 +224,7 @@ impl KeyStore {
         self.now().lock.clone()
     }
 
-    /// Log index of the state that the lock follows: an older state's wish is old news.
+    /// Log index of the state that the lock follows: what an older state asks for is ignored.
     pub fn index(&self) -> u64 {
         self.now().index
     }
@@ -227,7 +234,7 @@ impl KeyStore {
     /// The lock is complete once [`KeyStore::store_identity`] has sealed the private key with it.
     pub fn set_lock(&self, lock: Option<UnlockKey>, epoch: u64, index: u64) -> Result<(), Error> {
         let mut now = self.now();
-        let next = Now {
+        let next = CurrentKeys {
             lock,
             identity: *DataKey::generate().expose(),
             identity_before: Some(now.identity),
@@ -247,13 +254,13 @@ impl KeyStore {
     /// Makes a new data key; what is written from now on uses it.
     pub fn rotate(&self, epoch: u64) -> Result<(), Error> {
         let mut now = self.now();
-        let next = Now { epoch, ..now.clone() };
+        let next = CurrentKeys { epoch, ..now.clone() };
         *now = self.renew(next)?;
         Ok(())
     }
 
     /// On disk first: a file under a key that nobody has would be lost.
-    fn renew(&self, mut next: Now) -> Result<Now, Error> {
+    fn renew(&self, mut next: CurrentKeys) -> Result<CurrentKeys, Error> {
         let mut keys = vec![DataKey::generate()];
         keys.extend(self.ring.all());
         self.write(&next, &keys)?;
@@ -263,7 +270,7 @@ impl KeyStore {
         Ok(next)
     }
 
-    /// Forgets data keys that no file needs any more; answers how many.
+    /// Forgets data keys that no file needs any more; returns how many.
     pub fn forget_unneeded(&self, needed: &BTreeSet<Option<u64>>) -> Result<usize, Error> {
         let now = self.now();
         let current = self.ring.current();
@@ -283,7 +290,7 @@ impl KeyStore {
 
     /// The manager's identity, whatever its age.
     pub fn load_identity(&self) -> Result<Identity, IdentityError> {
-        let Now { identity, identity_before, .. } = self.now().clone();
+        let CurrentKeys { identity, identity_before, .. } = self.now().clone();
         Identity::load_sealed(&self.dir, |sealed| {
             let sealed = hex::decode(sealed).ok()?;
             let mut secrets = std::iter::once(identity).chain(identity_before);
@@ -302,15 +309,15 @@ impl KeyStore {
             })?,
         }
         if now.identity_before.is_some() {
-            let next = Now { identity_before: None, ..now.clone() };
+            let next = CurrentKeys { identity_before: None, ..now.clone() };
             self.write(&next, &self.ring.all())?;
             *now = next;
         }
         Ok(())
     }
 
-    fn write(&self, now: &Now, keys: &[DataKey]) -> Result<(), Error> {
-        let kept = Kept {
+    fn write(&self, now: &CurrentKeys, keys: &[DataKey]) -> Result<(), Error> {
+        let kept = StoredKeys {
             data: keys
                 .iter()
                 .map(|key| KeptKey {
@@ -336,7 +343,7 @@ impl KeyStore {
         fsx::write_atomic(&path, &bytes, 0o600).map_err(|source| Error::Write { path, source })
     }
 
-    fn now(&self) -> MutexGuard<'_, Now> {
+    fn now(&self) -> MutexGuard<'_, CurrentKeys> {
         lock(&self.now)
     }
 }

@@ -31,21 +31,21 @@ const ARCHIVES_MAX: usize = 4;
 pub type Parts = Pin<Box<dyn Stream<Item = Result<pb::ArchivePart, Status>> + Send>>;
 
 /// By the id of the archive.
-type Files = Arc<Mutex<HashMap<String, Arc<File>>>>;
+type ArchiveFiles = Arc<Mutex<HashMap<String, Arc<File>>>>;
 
 pub struct Archives {
     raft: RaftNode,
     peers: Peers,
-    kept: Files,
+    kept: ArchiveFiles,
 }
 
 /// An archive that is here. It goes when this is dropped.
-pub struct Kept {
+pub struct KeptArchive {
     pub id: String,
-    among: Files,
+    among: ArchiveFiles,
 }
 
-impl Drop for Kept {
+impl Drop for KeptArchive {
     fn drop(&mut self) {
         lock(&self.among).remove(&self.id);
     }
@@ -53,12 +53,12 @@ impl Drop for Kept {
 
 /// Writes an archive down as it comes, into a file without a name: nothing is left of it when this
 /// process ends.
-pub struct Incoming {
+pub struct IncomingArchive {
     file: File,
     pub bytes: u64,
 }
 
-impl Incoming {
+impl IncomingArchive {
     pub fn new() -> Result<Self, Failure> {
         // /tmp is memory on many machines, and archives are large.
         let disk = PathBuf::from("/var/tmp");
@@ -82,11 +82,11 @@ impl Incoming {
 
 impl Archives {
     pub fn new(raft: &RaftNode, peers: &Peers) -> Self {
-        Self { raft: raft.clone(), peers: peers.clone(), kept: Files::default() }
+        Self { raft: raft.clone(), peers: peers.clone(), kept: ArchiveFiles::default() }
     }
 
     /// Lets workers fetch an archive.
-    pub fn keep(&self, archive: Incoming) -> Result<Kept, Failure> {
+    pub fn keep(&self, archive: IncomingArchive) -> Result<KeptArchive, Failure> {
         let id = format!("{:016x}{:016x}", mint(), mint());
         let mut kept = lock(&self.kept);
         if kept.len() >= ARCHIVES_MAX {
@@ -94,7 +94,7 @@ impl Archives {
             return Err(Failure::new(Code::Busy, text));
         }
         kept.insert(id.clone(), Arc::new(archive.file));
-        Ok(Kept { id, among: self.kept.clone() })
+        Ok(KeptArchive { id, among: self.kept.clone() })
     }
 
     /// Reads an archive that this manager keeps.

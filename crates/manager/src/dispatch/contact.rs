@@ -1,7 +1,7 @@
-//! Whether this manager is in touch with the group. One that is cut off from the leader hears its
-//! workers in vain: they would be taken for dead. So it lets their sessions go early enough for
-//! them to be heard through another manager before their lease ends. Whether this manager has time for
-//! what it hears shows here, too: nothing else has so little to do on the threads that serve workers.
+//! Whether this manager is in contact with the leader. If it is cut off, the heartbeats of its workers reach no
+//! leader, and they would be declared down. So it ends their sessions early enough for them to reach another manager
+//! before their lease ends. The same loop notices when this manager is overloaded: nothing else on the threads that
+//! serve workers has so little to do.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -15,9 +15,9 @@ use super::table::SessionTable;
 use crate::wellbeing::Wellbeing;
 
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
-/// Sessions that are ended in one look, or an eighth of all where that is more. All managers may have lost
-/// the leader because they are busy, and workers that all come back at once keep them so. The leader
-/// excuses them for longer than that takes (`hearing`).
+/// Sessions that are ended in one look, or an eighth of all if that is more. All managers may have lost the leader
+/// because they are busy, and workers that all reconnect at once keep them busy. The leader excuses these workers
+/// for longer than that takes (`live_nodes`).
 const SENT_AWAY: usize = 250;
 const SENT_AWAY_PART: usize = 8;
 /// A look that is so late means that this process stood still: answers of the leader may wait to be
@@ -51,9 +51,9 @@ impl Contact {
         *lock(&self.resumed)
     }
 
-    /// Ends sessions that were of no use for two thirds of a lease. A worker that finds no better
-    /// manager may come back, and is then kept as long again: without any leader the workers go round
-    /// slowly, and are where they can be heard when there is one.
+    /// Ends sessions that were of no use for two thirds of a lease. A worker that finds no better manager may come
+    /// back, and is then kept as long again: without any leader the workers move slowly from manager to manager, and
+    /// are connected when there is one again.
     pub async fn run(
         &self,
         raft: &RaftNode,
@@ -61,10 +61,10 @@ impl Contact {
         wellbeing: &Wellbeing,
     ) -> anyhow::Result<()> {
         let mut looked = Instant::now();
-        let mut told = LogGate::default();
+        let mut log_gate = LogGate::default();
         loop {
             let busy = wellbeing.next_turn(Instant::now() + LOOK_PERIOD);
-            if let Some(suppressed) = busy.then(|| told.pass(Instant::now())).flatten() {
+            if let Some(suppressed) = busy.then(|| log_gate.pass(Instant::now())).flatten() {
                 tracing::warn!(
                     suppressed,
                     "this manager cannot keep up; no node is blamed for what may wait to be read"

@@ -1,8 +1,8 @@
 //! How the tasks of services stand, kept between the calls that list them: with a million tasks a look
 //! at all of them takes a fifth of a second, and mostly few services have changed.
 //!
-//! The router says what changes. A call compares its own view with what the router saw last, so what it
-//! answers is of its view, whichever is newer.
+//! The router reports what changes. A call compares its own view with what the router saw last, so its result is
+//! that of its own view, whichever is newer.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -16,13 +16,13 @@ use cluster_wire::object::{self, Counts};
 const TASKS_MAX: usize = 50_000;
 
 pub struct KeptCounts {
-    kept: Mutex<Kept>,
+    kept: Mutex<Cache>,
     /// Beyond so many tasks all services are taken to be concerned by a change.
     tasks_max: usize,
 }
 
 #[derive(Default)]
-struct Kept {
+struct Cache {
     /// What the router saw last. It is never older than its last change, so it keeps nothing alive.
     state: State,
     /// Counts the changes that the router saw.
@@ -71,18 +71,18 @@ impl KeptCounts {
         }
     }
 
-    pub fn reader<'a>(&'a self, view: &'a State) -> Reader<'a> {
+    pub fn reader<'a>(&'a self, view: &'a State) -> CountsReader<'a> {
         let (state, moment) = {
             let kept = lock(&self.kept);
             (kept.state.clone(), kept.moment)
         };
         let otherwise = concerned(&state, view, &view.changes(&state));
-        Reader { kept: self, view, otherwise, moment, found: Vec::new(), counted: 0 }
+        CountsReader { kept: self, view, otherwise, moment, found: Vec::new(), counted: 0 }
     }
 }
 
 /// Reads counts of one view.
-pub struct Reader<'a> {
+pub struct CountsReader<'a> {
     kept: &'a KeptCounts,
     view: &'a State,
     /// Services that may stand otherwise in the view than where the router is.
@@ -94,7 +94,7 @@ pub struct Reader<'a> {
     counted: usize,
 }
 
-impl Reader<'_> {
+impl CountsReader<'_> {
     pub fn of(&mut self, service: &Service) -> Counts {
         if self.otherwise.contains(&service.id) {
             return self.count(service);
@@ -113,8 +113,8 @@ impl Reader<'_> {
         object::counts(self.view, service)
     }
 
-    /// Keeps what was counted, but for services that have changed meanwhile. Answers of how many
-    /// services the tasks were looked at.
+    /// Keeps what was counted, except for services that have changed meanwhile. Returns how many
+    /// services were counted.
     pub fn keep(self) -> usize {
         let mut kept = lock(&self.kept.kept);
         for (id, counts) in self.found {

@@ -149,7 +149,7 @@ fn full_endpoints(state: &State) -> Vec<pb::Endpoints> {
     join(parts(state.endpoints_version(), true, services, Vec::new()), networks::full(state))
 }
 
-/// Sends along what is told of networks. The last message stays the last.
+/// Adds the messages about networks. The last message stays the last.
 fn join(mut messages: Vec<pb::Endpoints>, mut networks: Vec<pb::Networks>) -> Vec<pb::Endpoints> {
     let Some(mut last) = messages.pop() else { return messages };
     last.networks = networks.pop();

@@ -3,8 +3,8 @@
 //! *Flow*: the manager with which the worker has its session offers the user's stream there; the worker
 //! answers with a stream of its own, over a connection of its own, and the two are joined. When that is
 //! another manager, it is asked with the same messages, and this one only passes them on.
-//! *Guarantees*: a program is started once at most. When either side leaves, the other hears of it.
-//! Bounded: programs at once, messages waiting on each way; who does not read stops who writes.
+//! *Guarantees*: a program is started at most once. When either side leaves, the other is notified. Programs at once
+//! and messages waiting in each direction are bounded; a side that does not read stops the other.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -13,8 +13,8 @@ use std::time::Duration;
 use cluster_daemon::lock;
 use cluster_model::{NodeId, Task};
 use cluster_pb::control::v1 as control;
-use cluster_pb::control::v1::exec_request::Item as Said;
-use cluster_pb::control::v1::exec_response::Item as Heard;
+use cluster_pb::control::v1::exec_request::Item as FromUser;
+use cluster_pb::control::v1::exec_response::Item as FromWorker;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use cluster_raft::RaftNode;
@@ -50,8 +50,8 @@ pub struct ExecRequests {
 
 /// The way to a worker that stands by. Dropping it ends the program.
 pub struct ProgramLine {
-    pub say: mpsc::Sender<control::ExecRequest>,
-    pub heard: BoxStream<'static, Result<control::ExecResponse, Status>>,
+    pub requests: mpsc::Sender<control::ExecRequest>,
+    pub responses: BoxStream<'static, Result<control::ExecResponse, Status>>,
 }
 
 impl ExecRequests {
@@ -74,7 +74,7 @@ impl ExecRequests {
         self.room.clone().try_acquire_owned().map_err(full)
     }
 
-    /// Joins a worker's stream with the user it is for; gives what the worker shall hear.
+    /// Joins a worker's stream with the user it is for; returns the messages for the worker.
     pub async fn served(
         &self,
         node: NodeId,
@@ -88,16 +88,16 @@ impl ExecRequests {
             let found = if is_asked { waiting.remove(&first.request_id) } else { None };
             found.ok_or_else(unknown)?.1
         };
-        let (say, receiver) = mpsc::channel(QUEUE);
-        let heard = stream.filter_map(async |message| match message {
+        let (requests, receiver) = mpsc::channel(QUEUE);
+        let responses = stream.filter_map(async |message| match message {
             Ok(message) => message.response.map(Ok),
             Err(status) => Some(Err(status)),
         });
-        user.send(ProgramLine { say, heard: heard.boxed() }).map_err(|_| unknown())?;
+        user.send(ProgramLine { requests, responses: responses.boxed() }).map_err(|_| unknown())?;
         Ok(receiver)
     }
 
-    /// Finds the worker of a task, wherever its session is, and tells it what to run.
+    /// Finds the worker of a task, wherever its session is, and sends it what to run.
     pub async fn open(
         &self,
         task: &Task,
@@ -166,8 +166,8 @@ impl ExecRequests {
             false => Failure::new(Code::NotNow, format!("worker {name} did not answer in time")),
         };
         let line = opened.ok_or_else(silent)?;
-        // There is room for it; a worker that left meanwhile is noticed by whoever listens.
-        let _ = line.say.try_send(control::ExecRequest { item: Some(Said::Start(start)) });
+        // There is room for it; if the worker has left meanwhile, the receiving side notices.
+        let _ = line.requests.try_send(control::ExecRequest { item: Some(FromUser::Start(start)) });
         Ok(line)
     }
 
@@ -179,13 +179,13 @@ impl ExecRequests {
     ) -> Result<ProgramLine, Option<Failure>> {
         let silent = || Some(Failure::new(Code::NoLeader, "it did not answer"));
         let mut peer = self.peers.dedicated(address).map_err(Some)?;
-        let (say, receiver) = mpsc::channel(QUEUE);
+        let (requests, receiver) = mpsc::channel(QUEUE);
         // Empty until now.
-        let _ = say.try_send(control::ExecRequest { item: Some(Said::Start(start)) });
+        let _ = requests.try_send(control::ExecRequest { item: Some(FromUser::Start(start)) });
         let asking = peer.exec(ReceiverStream::new(receiver));
         let answered = tokio::time::timeout(OPEN_TIMEOUT + PEER_MARGIN, asking).await;
         match answered.map_err(|_| silent())? {
-            Ok(response) => Ok(ProgramLine { say, heard: response.into_inner().boxed() }),
+            Ok(response) => Ok(ProgramLine { requests, responses: response.into_inner().boxed() }),
             Err(status) => Err(match code_of(&status) {
                 Some(Code::Stopping) => None,
                 Some(code) => Some(Failure::new(code, status.message())),
@@ -195,34 +195,34 @@ impl ExecRequests {
     }
 }
 
-/// What a user says first.
+/// The user's first message.
 pub async fn first(
     user: &mut Streaming<control::ExecRequest>,
 ) -> Result<control::ExecStart, Failure> {
     match user.message().await {
-        Ok(Some(control::ExecRequest { item: Some(Said::Start(start)) })) => Ok(start),
+        Ok(Some(control::ExecRequest { item: Some(FromUser::Start(start)) })) => Ok(start),
         Ok(_) => Err(Failure::new(Code::InvalidField, "the first message must be `start`")),
         Err(status) => Err(Failure::new(Code::Internal, status.message())),
     }
 }
 
-/// Passes everything on in both directions, until the program has ended or one side has left. Answers
-/// how the program ended, if that was heard.
+/// Passes everything on in both directions, until the program has ended or one side has left. Returns how the
+/// program ended, if the worker reported that.
 pub async fn relay(
     user: Streaming<control::ExecRequest>,
     mut line: ProgramLine,
     out: mpsc::Sender<Result<control::ExecResponse, Status>>,
 ) -> Option<control::ExecEnded> {
     let outward = async {
-        while let Some(heard) = line.heard.next().await {
-            let ended = match &heard {
-                Ok(control::ExecResponse { item: Some(Heard::Ended(ended)) }) => {
+        while let Some(response) = line.responses.next().await {
+            let ended = match &response {
+                Ok(control::ExecResponse { item: Some(FromWorker::Ended(ended)) }) => {
                     Some(ended.clone())
                 }
                 _ => None,
             };
-            let is_last = ended.is_some() || heard.is_err();
-            if out.send(heard).await.is_err() || is_last {
+            let is_last = ended.is_some() || response.is_err();
+            if out.send(response).await.is_err() || is_last {
                 return ended;
             }
         }
@@ -230,7 +230,7 @@ pub async fn relay(
     };
     tokio::select! {
         ended = outward => ended,
-        () = inward(user, &line.say) => None,
+        () = inward(user, &line.requests) => None,
         () = out.closed() => None,
     }
 }
@@ -238,12 +238,12 @@ pub async fn relay(
 /// Ends when the user has left.
 async fn inward(
     mut user: Streaming<control::ExecRequest>,
-    say: &mpsc::Sender<control::ExecRequest>,
+    requests: &mpsc::Sender<control::ExecRequest>,
 ) {
     loop {
         match user.message().await {
             // A worker that has left is noticed on the other way.
-            Ok(Some(message)) => drop(say.send(message).await),
+            Ok(Some(message)) => drop(requests.send(message).await),
             // Nothing more comes, but the user may still listen.
             Ok(None) => std::future::pending().await,
             Err(_) => return,

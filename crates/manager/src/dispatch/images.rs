@@ -56,7 +56,7 @@ impl ImageRequests {
         if waiting.get(&reply.request_id).is_some_and(|(asked, _)| *asked == node)
             && let Some((_, asker)) = waiting.remove(&reply.request_id)
         {
-            // Who asked may have given up.
+            // The caller may have given up.
             let _ = asker.send(reply);
         }
     }
@@ -154,7 +154,7 @@ impl ImageRequests {
         answers
     }
 
-    /// A manager that cannot be reached has no workers either. Whose answer is lost for another reason is told.
+    /// A manager that cannot be reached has no workers either. A response that is lost for another reason is logged.
     async fn ask_manager(
         &self,
         address: &str,
@@ -172,7 +172,7 @@ impl ImageRequests {
             Ok(Ok(response)) => response.into_inner().answers,
             Ok(Err(status)) => {
                 if status.code() != tonic::Code::Unavailable {
-                    tracing::warn!(address, error = %status, "what workers say of their images is lost");
+                    tracing::warn!(address, error = %status, "lost the workers' replies about their images");
                 }
                 Vec::new()
             }

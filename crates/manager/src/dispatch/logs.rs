@@ -1,10 +1,10 @@
-//! Log lines on their way from workers to whoever asked: requests under way on this manager.
+//! Log lines on their way from workers to a reader: the requests under way on this manager.
 //!
 //! A request goes out on the worker's session; the worker answers with a stream of its own, which
 //! ends when it has sent all, or, following, when the reader has gone. Bounded: requests at once,
 //! lines waiting; a reader that does not read stops the workers' reading, nothing piles up.
 //!
-//! *On failure*: whoever follows misses nothing. When a worker breaks off or comes by another way, the whole
+//! *On failure*: a following reader misses nothing. When a worker breaks off or comes by another way, the whole
 //! stream ends as unavailable, and the reader asks again for what follows the lines that it has: only the
 //! reader knows which these are.
 
@@ -43,11 +43,14 @@ const SETTLE: Duration = Duration::from_millis(500);
 /// while a longer line was being written.
 const OVERLAP_MS: u64 = 1000;
 
-pub type Line = Result<control::LogsResponse, Status>;
-pub type Sender = mpsc::Sender<Line>;
+pub type LogItem = Result<control::LogsResponse, Status>;
+pub type LogSender = mpsc::Sender<LogItem>;
 
-/// Lines to whoever reads them. An end because this manager stops is none that the reader may believe.
-pub fn outgoing(calls: &Scope, lines: mpsc::Receiver<Line>) -> impl Stream<Item = Line> + use<> {
+/// The stream for a reader. If it ends because this manager stops, an error shows the reader that it is incomplete.
+pub fn outgoing(
+    calls: &Scope,
+    lines: mpsc::Receiver<LogItem>,
+) -> impl Stream<Item = LogItem> + use<> {
     let stopping = calls.token();
     let end = stream::once(async move {
         let message = "this manager stops: another one goes on";
@@ -60,22 +63,22 @@ pub struct LogRequests {
     raft: RaftNode,
     sessions: Arc<SessionTable>,
     calls: Arc<Scope>,
-    requests: Mutex<HashMap<String, Pending>>,
+    requests: Mutex<HashMap<String, PendingRequest>>,
 }
 
 /// A request to one worker that it has not answered yet.
-struct Pending {
+struct PendingRequest {
     node: NodeId,
     node_name: String,
-    sources: HashMap<String, Source>,
-    lines: Sender,
+    sources: HashMap<String, LineLabel>,
+    lines: LogSender,
     follow: bool,
     /// Dropped when the worker has opened its stream.
     opened: oneshot::Sender<()>,
 }
 
 /// How lines of a task are labelled.
-struct Source {
+struct LineLabel {
     service_name: String,
     slot: u32,
 }
@@ -95,14 +98,14 @@ impl LogRequests {
     /// the reader has gone.
     pub async fn collect(
         self: Arc<Self>,
-        wanted: Wanted,
+        wanted: LogSubject,
         request: control::LogsRequest,
-        lines: Sender,
+        lines: LogSender,
     ) {
         let mut feed = self.raft.feed();
         let mut opened = self.sessions.watch_opened();
-        let mut range = Range::of(&request);
-        let mut asked = Asked::default();
+        let mut range = LineRange::of(&request);
+        let mut asked = AskedSessions::default();
         loop {
             let state = self.raft.view().state;
             if let Some(node) = self.ask(&state, wanted, &range, &mut asked, &lines) {
@@ -122,7 +125,7 @@ impl LogRequests {
     }
 
     /// Returns when nothing new will come.
-    pub async fn over(&self, wanted: Wanted) {
+    pub async fn over(&self, wanted: LogSubject) {
         let mut feed = self.raft.feed();
         // Without a feed this manager ends.
         while !wanted.is_over(&self.raft.view().state) && feed.changed().await.is_ok() {}
@@ -132,10 +135,10 @@ impl LogRequests {
     fn ask(
         self: &Arc<Self>,
         state: &State,
-        wanted: Wanted,
-        range: &Range,
-        asked: &mut Asked,
-        lines: &Sender,
+        wanted: LogSubject,
+        range: &LineRange,
+        asked: &mut AskedSessions,
+        lines: &LogSender,
     ) -> Option<String> {
         let mut by_node: HashMap<NodeId, Vec<&Task>> = HashMap::new();
         for task in wanted.tasks(state) {
@@ -162,7 +165,7 @@ impl LogRequests {
             let known = |task: &Task| asked.sessions.get(&task.id).copied().flatten();
             sessions.extend(tasks.iter().map(|task| (task.id, session.or_else(|| known(task)))));
         }
-        *asked = Asked { sessions };
+        *asked = AskedSessions { sessions };
         None
     }
 
@@ -173,7 +176,7 @@ impl LogRequests {
         worker: &mpsc::Sender<Out>,
         tasks: &[&Task],
         request: pb::LogRequest,
-        lines: &Sender,
+        lines: &LogSender,
     ) {
         let node_name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let id = ids::request_id();
@@ -185,7 +188,7 @@ impl LogRequests {
         let follow = message.follow;
         let sources = tasks.iter().map(|task| (task.id.to_string(), source(state, task))).collect();
         let (opened, open) = oneshot::channel();
-        let pending = Pending {
+        let pending = PendingRequest {
             node,
             node_name: node_name.clone(),
             sources,
@@ -200,12 +203,12 @@ impl LogRequests {
         self.calls.spawn("log request", OnError::Log, waiting);
     }
 
-    /// Ends a request that a worker does not answer, or that could not be put to it, and says so.
+    /// Ends a request that a worker does not answer, or that could not be sent to it, and notifies the reader.
     async fn give_up(
         self: Arc<Self>,
         id: String,
         worker: Silent,
-        lines: Sender,
+        lines: LogSender,
         open: Option<oneshot::Receiver<()>>,
     ) {
         let Silent { node, node_name, was_down } = worker;
@@ -231,7 +234,7 @@ impl LogRequests {
         }
     }
 
-    fn register(&self, id: String, pending: Pending) -> bool {
+    fn register(&self, id: String, pending: PendingRequest) -> bool {
         let mut requests = lock(&self.requests);
         let room = requests.len() < REQUESTS_MAX;
         if room {
@@ -240,7 +243,7 @@ impl LogRequests {
         room
     }
 
-    fn take(&self, id: &str) -> Option<Pending> {
+    fn take(&self, id: &str) -> Option<PendingRequest> {
         lock(&self.requests).remove(id)
     }
 
@@ -253,7 +256,7 @@ impl LogRequests {
         let broke = |status: tonic::Status| Failure::new(Code::Internal, status.message());
         let Some(first) = stream.message().await.map_err(broke)? else { return Ok(()) };
         let unknown = || Failure::new(Code::NotFound, "nobody waits for these lines");
-        let Pending { node: asked, node_name, sources, lines, follow, opened } =
+        let PendingRequest { node: asked, node_name, sources, lines, follow, opened } =
             self.take(&first.request_id).ok_or_else(unknown)?;
         drop(opened);
         if asked != node {
@@ -291,7 +294,7 @@ impl LogRequests {
 }
 
 fn label(
-    sources: &HashMap<String, Source>,
+    sources: &HashMap<String, LineLabel>,
     node_name: &str,
     line: pb::LogLine,
 ) -> Option<control::LogsResponse> {
@@ -308,13 +311,13 @@ fn label(
     Some(control::LogsResponse { item: Some(Item::Line(line)) })
 }
 
-/// Tells a reader something beside the lines.
-pub fn notice(text: String) -> Line {
+/// A message for the reader that is no log line.
+pub fn notice(text: String) -> LogItem {
     Ok(control::LogsResponse { item: Some(Item::Notice(text)) })
 }
 
 /// Ends a followed stream, so that its reader asks again.
-pub async fn interrupt(lines: &Sender, reason: String) {
+pub async fn interrupt(lines: &LogSender, reason: String) {
     tokio::select! {
         () = lines.closed() => return,
         () = tokio::time::sleep(SETTLE) => {}
@@ -325,30 +328,32 @@ pub async fn interrupt(lines: &Sender, reason: String) {
 
 /// Which tasks a request is about; ids that are not in the state match nothing.
 #[derive(Clone, Copy, Debug)]
-pub enum Wanted {
+pub enum LogSubject {
     Service(cluster_model::ServiceId),
     Task(TaskId),
 }
 
-impl Wanted {
+impl LogSubject {
     pub fn tasks<'a>(&self, state: &'a State) -> Vec<&'a Task> {
         match self {
-            Wanted::Service(id) => state.tasks_of_service(*id).collect(),
-            Wanted::Task(id) => state.task(*id).into_iter().collect(),
+            LogSubject::Service(id) => state.tasks_of_service(*id).collect(),
+            LogSubject::Task(id) => state.task(*id).into_iter().collect(),
         }
     }
 
     /// Nothing new will come of it.
     fn is_over(&self, state: &State) -> bool {
         match self {
-            Wanted::Service(id) => state.service(*id).is_none(),
-            Wanted::Task(id) => state.task(*id).is_none_or(|task| task.status.state.is_terminal()),
+            LogSubject::Service(id) => state.service(*id).is_none(),
+            LogSubject::Task(id) => {
+                state.task(*id).is_none_or(|task| task.status.state.is_terminal())
+            }
         }
     }
 }
 
 /// Which lines are wanted.
-struct Range {
+struct LineRange {
     follow: bool,
     tail: Option<u64>,
     since_ms: u64,
@@ -356,7 +361,7 @@ struct Range {
     after: HashMap<TaskId, u64>,
 }
 
-impl Range {
+impl LineRange {
     fn of(request: &control::LogsRequest) -> Self {
         let after = request.after.iter().filter_map(|position| {
             Some((position.task_id.parse().ok()?, position.unix_nanos / 1_000_000))
@@ -384,11 +389,11 @@ impl Range {
 /// The tasks of one request that exist, and the session whose worker was asked for each; none when
 /// its worker has none here. An end of a session ends the worker's streams.
 #[derive(Default)]
-struct Asked {
+struct AskedSessions {
     sessions: HashMap<TaskId, Option<u64>>,
 }
 
-impl Asked {
+impl AskedSessions {
     /// Of a task that runs the reader may have had lines from another session, here or elsewhere.
     fn has_moved(&self, task: &Task, session: Option<u64>) -> bool {
         let known = self.sessions.get(&task.id);
@@ -398,17 +403,17 @@ impl Asked {
     }
 }
 
-fn source(state: &State, task: &Task) -> Source {
+fn source(state: &State, task: &Task) -> LineLabel {
     let service_name =
         state.service(task.service).map(|service| service.spec.name.clone()).unwrap_or_default();
-    Source { service_name, slot: task.slot }
+    LineLabel { service_name, slot: task.slot }
 }
 
 /// A worker that has not answered yet.
 struct Silent {
     node: NodeId,
     node_name: String,
-    /// The reader was told of it already.
+    /// The reader was notified of that already.
     was_down: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What workers are told of the networks that tasks share: everything, or what changed between two states.
+//! What workers receive about the networks that tasks share: everything, or what changed between two states.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,26 +35,26 @@ pub fn full(state: &State) -> Vec<pb::Networks> {
     })
 }
 
-/// What a worker that knows `old` has to hear to know `new`.
+/// What a worker that knows `old` has to receive to know `new`.
 pub fn delta(old: &State, new: &State, changes: &Changes) -> Vec<pb::Networks> {
     let Some(_) = new.network_pool() else { return Vec::new() };
     if old.network_pool().is_none() {
         return full(new);
     }
     let (before, now) = (networks(old), networks(new));
-    let mut news = if before == now { pb::Networks::default() } else { now };
+    let mut delta = if before == now { pb::Networks::default() } else { now };
     for node in concerned_nodes(old, new, changes) {
         match (node_entry(old, node), node_entry(new, node)) {
             (before, after) if before == after => {}
-            (_, Some(entry)) => news.nodes.push(entry),
-            (_, None) => news.nodes_gone.push(node.to_string()),
+            (_, Some(entry)) => delta.nodes.push(entry),
+            (_, None) => delta.nodes_gone.push(node.to_string()),
         }
     }
     let mut services: BTreeMap<ServiceId, pb::NetworkService> = BTreeMap::new();
     // Their tasks may run already, with names from now on.
     let mut named: BTreeSet<ServiceId> = BTreeSet::new();
     let change = |id| Some(pb::NetworkService { delta: true, ..service_entry(new, id)? });
-    // Nobody heard of services before the first node had tasks that look up names, and a new network may give addresses
+    // No services were sent before the first node had tasks that look up names, and a new network may give addresses
     // to services that were there before it.
     let ids = |state: &State| state.networks().map(|network| network.id).collect::<Vec<_>>();
     let concerns_all = old.has_routers() != new.has_routers() || ids(old) != ids(new);
@@ -70,7 +70,7 @@ pub fn delta(old: &State, new: &State, changes: &Changes) -> Vec<pb::Networks> {
                     named.insert(id);
                 }
             }
-            (_, None) => news.services_gone.push(id.to_string()),
+            (_, None) => delta.services_gone.push(id.to_string()),
         }
     }
     let mut tasks = concerned_tasks(old, new, changes);
@@ -96,8 +96,8 @@ pub fn delta(old: &State, new: &State, changes: &Changes) -> Vec<pb::Networks> {
             None => entry.gone.push(task.to_string()),
         }
     }
-    news.services = services.into_values().collect();
-    if news == pb::Networks::default() { Vec::new() } else { parts(news) }
+    delta.services = services.into_values().collect();
+    if delta == pb::Networks::default() { Vec::new() } else { parts(delta) }
 }
 
 /// Tasks that changed, and their siblings where the last healthy one went or the first one came.

@@ -71,6 +71,6 @@ fn route(dispatch: &Dispatch, old: &State, new: &State, changes: &Changes) {
         sessions.wake_all();
     }
     if changes.nodes.iter().any(|node| new.node(*node).is_none()) {
-        dispatch.hearing.retain(|node| new.node(node).is_some());
+        dispatch.live_nodes.retain(|node| new.node(node).is_some());
     }
 }

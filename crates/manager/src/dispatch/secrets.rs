@@ -9,19 +9,19 @@ use cluster_model::{Node, NodeId, State, Task, TaskId};
 /// A file, its version, and the task that it was made for, if it is a template.
 pub type FileKey = (u64, u32, Option<TaskId>);
 
-/// What a node's worker needs for tasks that it was told of, without the content of what it has. Not for others that
-/// the state knows already: the worker forgets what no assignment names.
+/// What a worker needs for the tasks that were sent to it, without the contents that it has already. Not for other
+/// tasks in the state: the worker forgets what no assignment names.
 pub fn of_tasks(
     state: &State,
     node: NodeId,
-    told: impl Iterator<Item = TaskId>,
+    assigned: impl Iterator<Item = TaskId>,
     known: &BTreeSet<FileKey>,
 ) -> BTreeMap<FileKey, Option<Content>> {
     // Asked at every change of a node's tasks.
     let (true, Some(node)) = (state.files().next().is_some(), state.node(node)) else {
         return BTreeMap::new();
     };
-    let tasks = told.filter_map(|id| state.task(id));
+    let tasks = assigned.filter_map(|id| state.task(id));
     tasks.flat_map(|task| of_task(state, node, task, known)).collect()
 }
 

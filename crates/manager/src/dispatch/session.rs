@@ -1,10 +1,10 @@
 //! One worker's session.
 //!
-//! *Flow*: hello; then, subscribed first and read second, welcome, the full set of assignments,
-//! unless the worker said that it holds just that, and the full set of endpoints; from then on deltas
-//! of both, answers to reports, and requests for logs.
-//! `inbound` reads and never waits for what `outbound` writes, so that a worker that is slow to
-//! read is still heard.
+//! *Flow*: hello; then, subscribed first and read second, welcome, the full set of assignments, unless the worker
+//! already holds exactly that, and the full set of endpoints; from then on deltas of both, receipts for reports, and
+//! requests for logs.
+//! `inbound` reads and never waits for what `outbound` writes, so that the heartbeats of a worker that is slow to
+//! read still count.
 //! *Guarantees*: assignment messages are numbered without gaps and stamped (term, version); a
 //! session that cannot keep up is ended, never silently skipped; one of an earlier start of the
 //! worker than the state knows is ended.
@@ -38,7 +38,7 @@ use crate::store;
 
 /// Messages waiting for a slow worker before the session waits for it.
 pub const QUEUE: usize = 64;
-/// A worker says hello at once.
+/// A worker sends hello at once.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a worker may leave the session's messages unread.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,7 +101,7 @@ struct Abilities {
     has_router: bool,
 }
 
-/// What a worker says first.
+/// A worker's first message.
 struct Hello {
     description: NodeDescription,
     /// Digest of the assignments that it holds.
@@ -120,14 +120,14 @@ async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Fail
             description.set_understands(hello.understands);
             description.set_mtu(hello.mtu);
             description.set_volume_room(hello.volume_room_bytes);
-            let encryption = hello.encryption.map(|told| {
-                let pb::Encryption { public_key, by_kernel } = told;
+            let encryption = hello.encryption.map(|given| {
+                let pb::Encryption { public_key, by_kernel } = given;
                 Encryption { public_key, by_kernel }
             });
             // It goes to all workers.
             let is_key =
                 |text: &str| text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
-            if encryption.as_ref().is_some_and(|told| !is_key(&told.public_key)) {
+            if encryption.as_ref().is_some_and(|given| !is_key(&given.public_key)) {
                 return Err(refuse(
                     "field `hello.encryption.public_key`: is not 64 hexadecimal digits",
                 ));
@@ -162,12 +162,12 @@ async fn serve(
     let (mailbox, requests) = dispatch.sessions.open(node, session, knows);
     let _open = Open { table: &dispatch.sessions, node, session };
     let endpoints = dispatch.endpoints.subscribe();
-    // Heard at once where it is known, and what its balancers follow it says itself.
+    // A known node counts as seen at once; it will acknowledge its endpoints itself.
     if who.standing(&dispatch.raft.view().state).is_ok() {
-        dispatch.hearing.acknowledged(node, 0);
+        dispatch.live_nodes.acknowledged(node, 0);
     }
     Box::pin(catch_up(&dispatch.raft, who)).await?;
-    dispatch.hearing.acknowledged(node, 0);
+    dispatch.live_nodes.acknowledged(node, 0);
     tracing::info!(node_id = %node, session_id = %TaskId(session), boot = who.boot, "session opened");
     let (reported, recorded) = watch::channel(0);
     let inbound = Inbound::new(dispatch, who, description, reported, out.clone());
@@ -188,8 +188,8 @@ async fn catch_up(raft: &RaftNode, who: Who) -> Result<(), Failure> {
     };
     let view = match asked {
         Ok(view) => view,
-        // Not to know a node says nothing while this manager may be behind; and a worker that is
-        // told that it was removed ends its containers.
+        // An unknown node proves nothing while this manager may be behind; and a worker that learns that it was
+        // removed ends its containers.
         Err(failure) => {
             Some(raft.view()).filter(|view| view.state.node(who.node).is_some()).ok_or(failure)?
         }

@@ -21,7 +21,7 @@ pub struct Mailbox {
     pub wake: Notify,
     /// Why the session has to end.
     closing: watch::Sender<Option<&'static str>>,
-    /// Whoever wants something of the worker puts it here.
+    /// Requests for the worker are put here.
     pub requests: mpsc::Sender<Out>,
     pub knows: Knows,
 }
@@ -60,7 +60,7 @@ impl Mailbox {
 
 pub struct SessionTable {
     by_node: Mutex<HashMap<NodeId, Arc<Mailbox>>>,
-    /// Counts sessions that opened, for those who wait for a worker.
+    /// Counts sessions that opened, to wake callers that wait for a worker.
     opened: watch::Sender<u64>,
 }
 
@@ -71,7 +71,7 @@ impl Default for SessionTable {
 }
 
 impl SessionTable {
-    /// Opens a node's mailbox; an older session of the same node is told to close.
+    /// Opens a node's mailbox, and closes an older session of the same node.
     pub fn open(
         &self,
         node: NodeId,
@@ -103,7 +103,7 @@ impl SessionTable {
         }
     }
 
-    /// Tells sessions that opened before a moment to end, at most `max`, and answers how many.
+    /// Closes at most `max` sessions that opened before a moment; returns how many.
     pub fn close_opened_before(&self, moment: Instant, reason: &'static str, max: usize) -> usize {
         let by_node = lock(&self.by_node);
         let old = by_node.values().filter(|open| open.opened < moment && !open.is_closing());

@@ -16,7 +16,7 @@ use super::images::{ImageRequests, with_digest};
 use crate::clock::ClusterClock;
 use crate::store;
 
-/// Who lists volumes waits for the slowest node.
+/// A listing of volumes waits this long for the slowest node.
 const MEASURING: Duration = Duration::from_secs(2);
 
 /// By volume, part and epoch.
@@ -141,7 +141,7 @@ fn copy(copy: &PartCopy) -> pb::PartCopy {
     }
 }
 
-/// Writes down what a worker did. It says so again until that shows in its work.
+/// Records what a worker did. It repeats its report until the work that it is sent reflects it.
 pub async fn record(raft: &RaftNode, clock: &ClusterClock, node: NodeId, report: pb::VolumeReport) {
     let copied = {
         // Kept no longer than that: it keeps alive what changes after it.
@@ -160,11 +160,11 @@ pub async fn record(raft: &RaftNode, clock: &ClusterClock, node: NodeId, report:
     let (discarded, at_ms) = (discarded.collect(), clock.now_ms());
     let command = Command::RecordVolumes { node, copied, discarded, at_ms };
     if let Err(failure) = store::propose(raft, command).await {
-        tracing::debug!(node_id = %node, reason = %failure, "what was done for volumes is told again");
+        tracing::debug!(node_id = %node, reason = %failure, "could not record a volume report; the worker repeats it");
     }
 }
 
-/// Who has the part is stopped next: not when the other node cannot run it any more.
+/// The tasks that use the part are stopped next, which must not happen if the other node cannot run them any more.
 fn objection(state: &State, ticket: u64) -> Option<String> {
     let mut open = state.transfers().filter(|(.., transfer)| !transfer.closed);
     let (volume, _, part, _, transfer) = open.find(|(.., transfer)| transfer.ticket == ticket)?;

@@ -14,14 +14,14 @@ const LOOK_PERIOD_MIN: Duration = Duration::from_millis(10);
 /// Leases that pass before silence counts again after this process stood still, and at most after managers
 /// were busy: all workers may have gone to other managers by then and come back at once.
 const LEASES_OF_GRACE: u32 = 2;
-/// A node's silence is put down to managers for no longer than this, or one lease where that is longer;
-/// then it has a lease to be heard. Kubernetes gives every node 40 to 50 s.
+/// Managers are blamed for a node's silence for at most this long, or for one lease if that is longer; then the node
+/// has one more lease. Kubernetes gives every node 40 to 50 s.
 const DOUBT_MAX: Duration = Duration::from_secs(45);
-/// After so long a new leader has been told by the other managers whom they hear, and their workers had
-/// a heartbeat to say. Of whom it knows nothing then, the leader before it was the manager.
-const TOLD_AFTER: Duration = Duration::from_millis(1500);
+/// By then the other managers have reported their live nodes to a new leader, and each worker has sent a heartbeat.
+/// A node that is still missing had its session with the previous leader.
+const REPORTED_AFTER: Duration = Duration::from_millis(1500);
 
-/// Nodes cannot have been heard by a leader that was none: each is taken as heard at `since`.
+/// A new leader has seen no node yet: each counts as seen at `since`.
 pub async fn run(context: Context, since: Instant) -> anyhow::Result<()> {
     let mut leases = Leases::new(since);
     loop {
@@ -35,23 +35,25 @@ pub async fn run(context: Context, since: Instant) -> anyhow::Result<()> {
             continue;
         };
         leases.look(&view.state, now);
-        let (lease, hearing) = (Duration::from_millis(lease_ms), &context.dispatch.hearing);
-        let told_after = TOLD_AFTER.min(lease / 2);
-        if let Some(orphans) = leases.orphans(now, told_after, |node| hearing.last_heard(node)) {
-            let workers = hearing.orphaned(&orphans, leases.since, lease);
-            tracing::debug!(workers, "not heard since this manager leads");
+        let (lease, live_nodes) = (Duration::from_millis(lease_ms), &context.dispatch.live_nodes);
+        let reported_after = REPORTED_AFTER.min(lease / 2);
+        if let Some(orphans) =
+            leases.orphans(now, reported_after, |node| live_nodes.last_seen(node))
+        {
+            let workers = live_nodes.orphaned(&orphans, leases.since, lease);
+            tracing::debug!(workers, "not seen since this manager leads");
         }
         let grace = lease * LEASES_OF_GRACE;
         let again = context.dispatch.contact.resumed().map(|resumed| resumed + grace);
         let busy = context.wellbeing.in_doubt_until(grace);
-        let last_heard = |node: NodeId| {
-            let heard = leases.last_heard(node, hearing.last_heard(node));
-            let excused = hearing.excused_until(node).and_then(|until| until.checked_sub(lease));
-            let counts_from = counts_from(heard, [again, excused, busy], lease);
-            let [heard_ms, counts_from_ms] = [heard, counts_from].map(|moment| clock.at_ms(moment));
+        let last_seen = |node: NodeId| {
+            let seen = leases.last_seen(node, live_nodes.last_seen(node));
+            let excused = live_nodes.excused_until(node).and_then(|until| until.checked_sub(lease));
+            let counts_from = counts_from(seen, [again, excused, busy], lease);
+            let [heard_ms, counts_from_ms] = [seen, counts_from].map(|moment| clock.at_ms(moment));
             Some(Lease { heard_ms, counts_from_ms })
         };
-        let plan = liveness::plan(&view.state, &last_heard, lease_ms, now_ms);
+        let plan = liveness::plan(&view.state, &last_seen, lease_ms, now_ms);
         if !plan.changes.is_empty() {
             declare_down(&context, plan.changes).await;
         }
@@ -62,19 +64,19 @@ pub async fn run(context: Context, since: Instant) -> anyhow::Result<()> {
     }
 }
 
-/// From when on the silence of a node counts that was last heard at `heard`: until the latest of `doubts`
-/// it may have been the managers' own.
-fn counts_from(heard: Instant, doubts: [Option<Instant>; 3], lease: Duration) -> Instant {
-    let latest = doubts.into_iter().flatten().fold(heard, Instant::max);
-    latest.min(heard + DOUBT_MAX.max(lease))
+/// From when the silence of a node counts that was last seen at `seen`: until the latest of `doubts`, the managers
+/// may have caused it.
+fn counts_from(seen: Instant, doubts: [Option<Instant>; 3], lease: Duration) -> Instant {
+    let latest = doubts.into_iter().flatten().fold(seen, Instant::max);
+    latest.min(seen + DOUBT_MAX.max(lease))
 }
 
 async fn declare_down(context: &Context, changes: Vec<Change>) {
-    let told = changes.clone();
+    let proposed = changes.clone();
     let at_ms = context.clock.now_ms();
     match context.propose(Command::Plan { at_ms, changes }).await {
         Ok(_) => {
-            for change in &told {
+            for change in &proposed {
                 if let Change::NodeDown { node, message, .. } = change {
                     tracing::warn!(node_id = %node, reason = %message, "node down");
                 }
@@ -84,14 +86,14 @@ async fn declare_down(context: &Context, changes: Vec<Change>) {
     }
 }
 
-/// From when on each ready node's silence counts, beside what was heard of it: a node that becomes
-/// ready through another manager may be ready before this one is told that it was heard.
+/// When each ready node's lease began. A node that becomes ready through another manager may be ready here before
+/// that manager has reported it.
 struct Leases {
     since: Instant,
     looked: Instant,
     ready: BTreeMap<NodeId, Instant>,
     first: bool,
-    /// Those who lost their manager when this one began to lead are known.
+    /// The nodes that lost their manager when this one began to lead have been found.
     asked: bool,
 }
 
@@ -116,24 +118,24 @@ impl Leases {
             .collect();
     }
 
-    /// Ready nodes that nobody has heard since this manager leads; answered once.
+    /// Ready nodes that no manager has seen since this one leads; returned only once.
     fn orphans(
         &mut self,
         now: Instant,
-        told_after: Duration,
-        heard: impl Fn(NodeId) -> Option<Instant>,
+        reported_after: Duration,
+        seen: impl Fn(NodeId) -> Option<Instant>,
     ) -> Option<Vec<NodeId>> {
-        if self.asked || now < self.since + told_after {
+        if self.asked || now < self.since + reported_after {
             return None;
         }
         self.asked = true;
         let ready = self.ready.keys().copied();
-        Some(ready.filter(|node| heard(*node).is_none_or(|at| at < self.since)).collect())
+        Some(ready.filter(|node| seen(*node).is_none_or(|at| at < self.since)).collect())
     }
 
-    fn last_heard(&self, node: NodeId, heard: Option<Instant>) -> Instant {
+    fn last_seen(&self, node: NodeId, seen: Option<Instant>) -> Instant {
         let begun = self.ready.get(&node).copied().unwrap_or(self.since);
-        heard.map_or(begun, |heard| heard.max(begun))
+        seen.map_or(begun, |seen| seen.max(begun))
     }
 }
 
@@ -164,16 +166,16 @@ mod tests {
         let mut leases = Leases::new(since);
         leases.look(&state_with(&[1]), since + Duration::from_millis(5));
         leases.look(&state_with(&[1, 2]), later);
-        assert_eq!(leases.last_heard(old, None), since);
-        assert_eq!(leases.last_heard(new, None), later);
-        // What was heard counts when it is newer; a new beginning forgets nothing that is.
-        let heard = later + Duration::from_secs(1);
-        assert_eq!(leases.last_heard(new, Some(heard)), heard);
-        assert_eq!(leases.last_heard(new, Some(since)), later);
+        assert_eq!(leases.last_seen(old, None), since);
+        assert_eq!(leases.last_seen(new, None), later);
+        // A heartbeat counts if it is newer than the start of the lease.
+        let seen = later + Duration::from_secs(1);
+        assert_eq!(leases.last_seen(new, Some(seen)), seen);
+        assert_eq!(leases.last_seen(new, Some(since)), later);
         // Down and back.
         leases.look(&state_with(&[2]), later);
-        leases.look(&state_with(&[1, 2]), heard);
-        assert_eq!(leases.last_heard(old, None), heard);
+        leases.look(&state_with(&[1, 2]), seen);
+        assert_eq!(leases.last_seen(old, None), seen);
     }
 
     #[test]
@@ -183,38 +185,38 @@ mod tests {
         let node = NodeId(1);
         leases.look(&state_with(&[1]), since);
         leases.look(&state_with(&[1]), since + DOUBT_MAX / 2);
-        assert_eq!(leases.last_heard(node, Some(since)), since, "that could pass for busy");
+        assert_eq!(leases.last_seen(node, Some(since)), since, "that could pass for busy");
         let woken = since + DOUBT_MAX * 2;
         leases.look(&state_with(&[1]), woken);
-        assert_eq!(leases.last_heard(node, Some(since)), woken);
+        assert_eq!(leases.last_seen(node, Some(since)), woken);
     }
 
     #[test]
     fn managers_are_no_excuse_for_ever() {
         let lease = Duration::from_secs(3);
-        let heard = Instant::now();
-        let after = |seconds| Some(heard + Duration::from_secs(seconds));
-        let counts = |doubts| counts_from(heard, doubts, lease) - heard;
+        let seen = Instant::now();
+        let after = |seconds| Some(seen + Duration::from_secs(seconds));
+        let counts = |doubts| counts_from(seen, doubts, lease) - seen;
         assert_eq!(counts([None; 3]), Duration::ZERO);
-        assert_eq!(counts([heard.checked_sub(lease), None, None]), Duration::ZERO, "long ago");
+        assert_eq!(counts([seen.checked_sub(lease), None, None]), Duration::ZERO, "long ago");
         assert_eq!(counts([after(1), after(6), after(2)]), Duration::from_secs(6));
         // They stay busy, and one of them stands still again and again.
         assert_eq!(counts([after(600), None, after(599)]), DOUBT_MAX);
     }
 
     #[test]
-    fn whom_nobody_has_heard_after_a_moment_belonged_to_the_leader_before() {
+    fn a_node_that_no_manager_reports_belonged_to_the_previous_leader() {
         let since = Instant::now();
         let mut leases = Leases::new(since);
         leases.look(&state_with(&[1, 2, 3]), since);
-        let heard = |node: NodeId| match node.0 {
+        let seen = |node: NodeId| match node.0 {
             1 => Some(since + Duration::from_secs(1)),
             2 => since.checked_sub(Duration::from_secs(1)),
             _ => None,
         };
-        assert_eq!(leases.orphans(since + TOLD_AFTER / 2, TOLD_AFTER, heard), None);
-        let orphans = leases.orphans(since + TOLD_AFTER, TOLD_AFTER, heard);
+        assert_eq!(leases.orphans(since + REPORTED_AFTER / 2, REPORTED_AFTER, seen), None);
+        let orphans = leases.orphans(since + REPORTED_AFTER, REPORTED_AFTER, seen);
         assert_eq!(orphans, Some(vec![NodeId(2), NodeId(3)]));
-        assert_eq!(leases.orphans(since + TOLD_AFTER * 2, TOLD_AFTER, heard), None, "once");
+        assert_eq!(leases.orphans(since + REPORTED_AFTER * 2, REPORTED_AFTER, seen), None, "once");
     }
 }

@@ -33,7 +33,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
     let mut last: Option<State> = None;
     let mut full_pass_at = Instant::now() + FULL_PASS_PERIOD;
     let mut wake_at: Option<Instant> = None;
-    let mut storms = Storms::default();
+    let mut storms = StormLog::default();
     let mut full_pass = FullPass::default();
     let leads_since = Instant::now();
     let mut time = context.clock.watch();
@@ -54,8 +54,8 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
         let now = Instant::now();
         let due = now >= timer || clock != before;
         let before = last.replace(state.clone());
-        // Behind the sessions: a pass over thousands of tasks must keep no heartbeat waiting, and what
-        // it plans cannot be told faster than they have their turn.
+        // At a lower priority than the sessions: a pass over thousands of tasks must delay no heartbeat, and its
+        // plan cannot be sent faster than the sessions run.
         let pass = context.background.run({
             let (context, state) = (context.clone(), state.clone());
             move || {
@@ -82,19 +82,19 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
         }
         let Some(plan) = plan else { continue };
         let took = now.elapsed();
-        tell(&plan);
+        log_notes(&plan);
         if matches!(look, Look::All) {
             full_pass = FullPass::ended(now);
             full_pass_at = now + FULL_PASS_PERIOD;
             wake_at = None;
         }
         let done = match plan.changes.is_empty() {
-            true => Done::Nothing,
+            true => PassResult::Nothing,
             false if is(Mutant::DoublePlacement) => {
                 let context = context.clone();
                 tokio::spawn(async move { propose(&context, plan.changes).await });
                 (last, wake_at) = (None, Some(Instant::now() + PAUSE_MIN));
-                Done::Some
+                PassResult::Some
             }
             false => propose(&context, plan.changes).await,
         };
@@ -102,8 +102,8 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
             let at = done.not_before(clock.instant_at(at_ms));
             wake_at = Some(wake_at.map_or(at, |known| known.min(at)));
         }
-        if matches!(done, Done::Failed) {
-            // Nothing in the state will tell that this was not done.
+        if matches!(done, PassResult::Failed) {
+            // Nothing in the state shows that this was not done.
             last = None;
             feed.mark_changed();
         }
@@ -125,7 +125,7 @@ async fn keep_deadlines(context: &Context, before: Reading, clock: Reading) {
 }
 
 /// What became of a pass.
-enum Done {
+enum PassResult {
     Nothing,
     Some,
     /// Every step was stale: what made it so is a change that wakes the loop by itself.
@@ -133,18 +133,20 @@ enum Done {
     Failed,
 }
 
-impl Done {
+impl PassResult {
     /// A pass that got nowhere is not repeated at once, whatever the planner thinks.
     fn not_before(&self, at: Instant) -> Instant {
         let now = Instant::now();
         match self {
-            Done::Nothing | Done::Refused | Done::Failed if at <= now => now + IDLE_PAUSE,
+            PassResult::Nothing | PassResult::Refused | PassResult::Failed if at <= now => {
+                now + IDLE_PAUSE
+            }
             _ => at,
         }
     }
 }
 
-fn tell(plan: &Plan) {
+fn log_notes(plan: &Plan) {
     for note in &plan.notes {
         match note {
             Note::Refused { .. } => tracing::warn!(%note, "a planner contradicts the state"),
@@ -153,23 +155,23 @@ fn tell(plan: &Plan) {
     }
 }
 
-/// Says when a storm begins, grows and ends.
+/// Logs when a storm begins, grows and ends.
 #[derive(Default)]
-struct Storms {
-    told: Option<Storm>,
+struct StormLog {
+    logged: Option<Storm>,
 }
 
-impl Storms {
+impl StormLog {
     fn look(&mut self, state: &State, now_ms: u64) {
         let now = storm::assess(state, now_ms);
-        if now == self.told {
+        if now == self.logged {
             return;
         }
         match &now {
             Some(storm) => tracing::error!(reason = storm.text, "replacing nothing"),
             None => tracing::warn!("the storm is over: silent nodes are replaced again"),
         }
-        self.told = now;
+        self.logged = now;
     }
 }
 
@@ -232,8 +234,8 @@ impl Look {
     }
 }
 
-/// Whoever knows a ticket may bring data, and what the planner makes from its seed can be reckoned from the ids of
-/// tasks.
+/// A ticket allows its holder to send data, and what the planner derives from its seed can be computed from the ids
+/// of tasks.
 fn draw_tickets(changes: &mut [Change]) {
     for change in changes {
         if let Change::MovePart { ticket, .. } = change {
@@ -242,13 +244,13 @@ fn draw_tickets(changes: &mut [Change]) {
     }
 }
 
-async fn propose(context: &Context, mut changes: Vec<Change>) -> Done {
+async fn propose(context: &Context, mut changes: Vec<Change>) -> PassResult {
     // During an upgrade what only newer managers understand waits; the rest of the plan does not.
     let common = context.raft.common_commands();
     changes.retain(|change| change.set() <= common);
     draw_tickets(&mut changes);
     if changes.is_empty() {
-        return Done::Nothing;
+        return PassResult::Nothing;
     }
     let count = changes.len();
     let at_ms = context.clock.now_ms();
@@ -256,14 +258,14 @@ async fn propose(context: &Context, mut changes: Vec<Change>) -> Done {
         Ok((index, reply)) => {
             tracing::debug!(count, index, ?reply, "plan applied");
             match reply {
-                Reply::Counted { taken: 0, .. } => Done::Refused,
-                _ => Done::Some,
+                Reply::Counted { taken: 0, .. } => PassResult::Refused,
+                _ => PassResult::Some,
             }
         }
         Err(failure) => {
             tracing::warn!(count, reason = %failure, "plan not applied");
             tokio::time::sleep(PROPOSE_PAUSE).await;
-            Done::Failed
+            PassResult::Failed
         }
     }
 }
@@ -276,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_ticket_tells_of_another() {
+    fn no_ticket_reveals_another() {
         let moving = |slot| Change::MovePart {
             volume: "data".to_owned(),
             part: PartName::Slot(slot),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::context::Context;
 
-/// Whoever moves data waits longer than that for the node to be down.
+/// Short compared with the time until a node counts as down.
 const PERIOD: Duration = Duration::from_secs(1);
 
 pub async fn run(context: Context) -> anyhow::Result<()> {

@@ -12,7 +12,7 @@ use crate::context::Context;
 const DEBOUNCE: Duration = Duration::from_millis(2);
 
 pub async fn run(context: Context) -> anyhow::Result<()> {
-    let mut acknowledged = context.dispatch.hearing.watch_acknowledged();
+    let mut acknowledged = context.dispatch.live_nodes.watch_acknowledged();
     let mut feed = context.raft.feed();
     loop {
         let state = context.raft.view().state;
@@ -34,7 +34,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
 /// Looks at every node: the version that all of them follow.
 fn gather(context: &Context, state: &State) {
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready).map(|node| node.id);
-    let version = context.dispatch.hearing.acknowledged_by_all(ready);
+    let version = context.dispatch.live_nodes.acknowledged_by_all(ready);
     // No live worker at all: whatever version is present is followed by all of them.
     context.dispatch.endpoints.raise_withdrawn(version.min(state.endpoints_version()));
 }

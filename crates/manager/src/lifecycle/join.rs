@@ -67,7 +67,7 @@ async fn certificate_from(
     Ok(Identity::new(response.chain, key.key_pem, response.ca)?)
 }
 
-/// What a manager said, and what to do about it.
+/// A manager's refusal, and what to do about it.
 fn refused(status: &tonic::Status) -> anyhow::Error {
     let hint = match code_of(status) {
         Some(Code::NameTaken) => Some(

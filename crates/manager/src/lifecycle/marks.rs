@@ -18,8 +18,7 @@ pub const LOG_BEGUN: Mark = Mark { file: "begun", text: "the log of this manager
 
 /// The managers made this one a member.
 ///
-/// Whoever brought the machine here (`init`, `join`) waits for it: a certificate alone is not
-/// membership, and the token is needed until then.
+/// `init` and `join` wait for it: a certificate alone is not membership, and the token is needed until then.
 pub const MEMBER: Mark =
     Mark { file: "enrolled", text: "this manager became a member of its cluster\n" };
 

@@ -11,7 +11,8 @@ use crate::cli::Cli;
 use crate::context::Context;
 use crate::credentials::ADMIN_CONTEXT;
 
-/// Makes this manager a member of its group, if it is none yet. False: only the leader can tell.
+/// Makes this manager a member of its group, if it is none yet. Returns false if only the leader can know whether it
+/// is one.
 pub async fn reach(
     cli: &Cli,
     name: &str,
@@ -34,14 +35,14 @@ pub async fn reach(
         return Ok(true);
     }
     if cli.join.is_empty() {
-        // Perhaps its log is only behind: the leader will tell.
+        // Perhaps its log is only behind: the leader will know.
         tracing::info!("not a member as far as this manager knows; waiting for the leader");
         return Ok(false);
     }
     let (node_id, advertise) = (context.node_id.to_string(), cli.advertised().to_string());
     let newcomer =
         JoinGroupRequest { node_id, name: name.to_owned(), address: advertise, spare: cli.spare };
-    // Whom it was told to ask, and whom it learns of meanwhile: the first may be gone by then.
+    // The configured managers, and those that it learns of meanwhile: the former may be gone by then.
     let addresses = || {
         let others = context.raft.members().into_iter().filter(|m| m.id != context.node_id);
         cli.join.iter().cloned().chain(others.map(|member| member.address)).collect()
@@ -50,7 +51,7 @@ pub async fn reach(
     let mut feed = context.raft.feed();
     tokio::select! {
         result = membership => result.map(|()| true),
-        // The leader died after it had made this manager a member, and before it could say so.
+        // The leader died after it had made this manager a member, and before it could reply.
         Ok(_) = feed.wait_for(|_| is_member(context)) => Ok(true),
         failure = scope.failed() => Err(anyhow::anyhow!("{failure}")),
         reason = context.raft.failed() => Err(anyhow::anyhow!("{reason}")),

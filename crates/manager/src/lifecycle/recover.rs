@@ -1,6 +1,6 @@
 //! `cluster-manager recover`: a new beginning after most managers were lost for good.
 //!
-//! *Flow:* `source` reads what there is, from a survivor's folder or a snapshot; `report` says what
+//! *Flow:* `source` reads what there is, from a survivor's folder or a snapshot; `report` prints what
 //! will be kept, lost and dropped; with --yes `folder` founds a manager with a new id whose group is
 //! itself alone. At its first start that manager writes one entry (`Command::Recover`) which names
 //! it as the only manager, and then serves.
@@ -8,7 +8,7 @@
 //! *Why old managers cannot disturb:* the new manager has an id and a certificate of its own, so what
 //! is meant for the old one is refused; its terms and log indexes begin far above any that were
 //! used, so workers refuse assignments of a group of old managers, and old managers that ask (they
-//! do, `managers::standing`) are told that they are out and end.
+//! do, `managers::standing`) learn that they are out and end.
 //!
 //! *On failure:* nothing of the old folder is changed before everything new is durable; the swap is
 //! finished by the next `recover` or start. What was there stays beside, renamed.
@@ -32,7 +32,7 @@ pub use folder::{finish_swap, pending};
 /// How long the new group of one may take to lead.
 const LEAD_WITHIN: std::time::Duration = std::time::Duration::from_secs(20);
 
-/// Runs the command; what it says goes to `say`. Whoever recovers is root, and the manager often is not.
+/// Runs the command and passes its output to `say`. It runs as root, which the manager often does not.
 pub fn run(cli: &Recover, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
     let recovered = recover(cli, say);
     if cli.data_dir.is_dir() {

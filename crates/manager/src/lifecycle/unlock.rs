@@ -1,8 +1,8 @@
-//! A locked manager: says so, and serves nothing but one small endpoint, on a Unix socket in its data
-//! folder, until somebody brings the unlock key.
+//! A locked manager serves only one small endpoint, on a Unix socket in its data folder, until it receives the
+//! unlock key.
 //!
-//! Whoever reaches the socket must be root or the manager's own user. A wrong key is answered and
-//! changes nothing; it can be tried again.
+//! Only root and the manager's own user reach the socket. A wrong key is refused and changes nothing; the caller may
+//! try again.
 
 use std::io::{BufRead as _, BufReader, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -22,7 +22,7 @@ use crate::credentials::keys::{Error, KeyStore};
 const SOCKET: &str = "unlock.sock";
 /// A key is far shorter.
 const LINE_MAX: u64 = 512;
-/// How long who connects may take to say the key.
+/// How long a caller may take to send the key.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Opens the keys of a folder whose manager does not run; a locked one needs the file with its key.
@@ -71,7 +71,7 @@ async fn wait(dir: &Path) -> anyhow::Result<KeyStore> {
         "this manager is locked and serves nothing: run `cluster-manager unlock --data-dir DIR` on \
          this machine and give it the key that `clusterctl cluster unlock-key` prints on another one"
     );
-    // Whoever started it must not wait for a person.
+    // The service manager must not wait for a person.
     systemd::ready("locked: waiting for the unlock key, see `cluster-manager unlock`");
     let store = loop {
         let (stream, _) = listener.accept().await.context("cannot accept an unlock key")?;

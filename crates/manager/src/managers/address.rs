@@ -1,8 +1,8 @@
-//! Where others reach this manager: it tells its group when that is no longer what the group knows.
+//! Where others reach this manager: it reports a changed address to its group.
 //!
-//! *Flow:* the address of the settings, or the one that the machine has now, is compared with the state and
-//! the list of members. Another one is told to all other managers in turn, until the leader has noted it. The
-//! leader itself, and a manager that is alone, does so without asking.
+//! *Flow:* the address of the settings, or the one that the machine has now, is compared with the state and the list
+//! of members. A different one is sent to all other managers in turn, until the leader has recorded it. The leader
+//! itself, and a manager that is alone, records it without asking.
 //! *Guarantees:* safe to repeat; name and vote stay as they are. An address at which it does not answer replaces none.
 //! *On failure:* it tries again for as long as it runs. Managers that moved at the same time do not find each
 //! other: docs/recovery.md says what to do when most have.
@@ -28,14 +28,14 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// Where others reach this manager.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
-    /// What the settings say.
+pub struct OwnAddress {
+    /// From the settings.
     pub advertised: SocketAddr,
     /// Nobody chose that address: it is the machine's, which may have another now.
     pub was_found: bool,
 }
 
-impl Place {
+impl OwnAddress {
     /// Where it is now; none when the machine has no address that others could reach.
     async fn now(self, others: Vec<String>) -> Option<SocketAddr> {
         let Self { advertised, was_found } = self;
@@ -49,7 +49,7 @@ impl Place {
 }
 
 /// Keeps the group informed for as long as the manager runs.
-pub async fn run(context: Context, place: Place) {
+pub async fn run(context: Context, place: OwnAddress) {
     let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
     // A machine that is starting may have only some of its addresses: one that was found counts when seen twice.
     let mut seen = place.advertised;
@@ -58,16 +58,16 @@ pub async fn run(context: Context, place: Place) {
         let now = place.now(others.clone()).await;
         let steady = now.filter(|now| std::mem::replace(&mut seen, *now) == *now);
         let state = context.raft.view().state;
-        let news = steady.map(|at| at.to_string()).and_then(|address| {
+        let moved = steady.map(|at| at.to_string()).and_then(|address| {
             let name = outdated(&state, &context.raft.members(), context.node_id, &address)?;
             Some((name.to_owned(), address))
         });
-        let Some((name, address)) = news else {
+        let Some((name, address)) = moved else {
             backoff.reset();
             tokio::time::sleep(LOOK_PERIOD).await;
             continue;
         };
-        match tell(&context, &others, &name, &address).await {
+        match report(&context, &others, &name, &address).await {
             Ok(()) => tracing::info!(address, "the managers know the new address of this one"),
             Err(failure) => {
                 if backoff.attempts().is_power_of_two() {
@@ -110,7 +110,7 @@ fn others(context: &Context) -> Vec<String> {
     others.map(|member| member.address).collect()
 }
 
-async fn tell(
+async fn report(
     context: &Context,
     others: &[String],
     name: &str,
@@ -127,7 +127,7 @@ async fn tell(
             return Ok(());
         };
         last = Failure::new(code, format!("{other}: {message}"));
-        // The others only say that they do not lead.
+        // The others only reply that they do not lead.
         if !code.is_retryable() {
             break;
         }

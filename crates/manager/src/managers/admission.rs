@@ -17,7 +17,7 @@ use cluster_wire::{Code, Failure};
 use super::handover;
 use crate::context::Context;
 
-/// How long a manager may take to answer where it says that it is now.
+/// How long a manager may take to respond at its new address.
 const ANSWER: Duration = Duration::from_secs(3);
 
 /// A manager that asks, for itself.
@@ -93,7 +93,7 @@ async fn check_place(
 ) -> Result<(), Failure> {
     let client = TlsClient::manager_node(&context.identity, &id.to_string());
     let Err(error) = client.dial(address, ANSWER).await else { return Ok(()) };
-    // Some networks lead nobody back to itself: then this manager cannot tell of its own addresses.
+    // On some networks a machine cannot reach itself: then this manager cannot check its own addresses.
     if id == context.node_id && client.dial(from, ANSWER).await.is_err() {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! Promoting, demoting and removing a manager, by the leader.
 //!
-//! *Flow:* any manager takes the request and passes it to the leader, which judges it by whom it
-//! hears now. A leader that is to lose its own vote hands over first and lets the next one do it.
+//! *Flow:* any manager takes the request and passes it to the leader, which judges it by which managers respond now.
+//! A leader that is to lose its own vote hands over first and lets the next one do it.
 //! *Guarantees:* all steps are safe to repeat; a removal that was interrupted is finished by
 //! asking again.
 
@@ -29,7 +29,7 @@ pub async fn change(
     context: &Context,
     request: pb::ChangeManagerRequest,
 ) -> Result<pb::ChangeManagerResponse, Status> {
-    // Refused here, so that the reason is the same whoever is asked.
+    // Refused here, so that every manager gives the same reason.
     parse(&request.change, NodeId(0))?;
     let deadline = tokio::time::Instant::now() + PATIENCE;
     loop {

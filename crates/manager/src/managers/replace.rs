@@ -1,7 +1,7 @@
 //! The leader replaces voters that were silent for too long by spares, if users want that.
 //!
-//! The planner decides each time from what is heard now; nothing is remembered, and a new leader
-//! counts silence anew.
+//! The planner decides each time from which managers respond now; nothing is remembered, and a new leader counts
+//! silence anew.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,7 @@ use crate::context::Context;
 
 /// How often the managers are looked at.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
-/// A look that is so late means that this process stood still: what others said meanwhile waits to
-/// be read.
+/// A look this late means that this process stood still: what others sent meanwhile waits to be read.
 const STALL: Duration = Duration::from_secs(4);
 
 pub async fn run(context: Context) -> anyhow::Result<()> {

@@ -1,5 +1,5 @@
-//! Snapshots on a schedule: every manager writes its own, beside its data or where it is told to, and
-//! keeps the last few. So they survive the loss of any other machine.
+//! Snapshots on a schedule: every manager writes its own, beside its data or in the configured folder, and keeps the
+//! last few. So they survive the loss of any other machine.
 //!
 //! *Guarantees:* a file appears under its name only when it is whole and durable; older ones go only
 //! after that. *On failure* the reason is logged, shown by `manager ls`, and the next attempt comes

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::context::Context;
 
 const MARK: &str = "removed.json";
-/// Between questions while the leader is heard.
+/// Between questions while this manager is in contact with the leader.
 const CALM: Duration = Duration::from_secs(10);
 /// And while it is not, or this manager seems to be out of the group.
 const ANXIOUS: Duration = Duration::from_secs(2);
@@ -30,12 +30,12 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Left in the data folder of a manager that was removed.
 #[derive(Serialize, Deserialize)]
-struct Mark {
+struct RemovalMark {
     at_ms: u64,
     reason: String,
 }
 
-/// The folder's manager was removed: another start would hear the same.
+/// The folder's manager was removed: another start would end the same way.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{reason}; {} says so. To join again, use an empty data folder (--join, --token)",
@@ -58,21 +58,21 @@ pub fn check(data_dir: &Path) -> anyhow::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
-    let reason = serde_json::from_slice::<Mark>(&bytes).map(|mark| mark.reason);
+    let reason = serde_json::from_slice::<RemovalMark>(&bytes).map(|mark| mark.reason);
     let reason = reason.unwrap_or_else(|_| "this manager was removed from the cluster".to_owned());
     Err(Removed { reason, path }.into())
 }
 
 /// Notes in the folder that its manager was removed: it does not start again.
 pub fn mark(data_dir: &Path, reason: &str) {
-    let mark = Mark { at_ms: date_ms(), reason: reason.to_owned() };
+    let mark = RemovalMark { at_ms: date_ms(), reason: reason.to_owned() };
     let bytes = serde_json::to_vec(&mark).unwrap_or_default();
     if let Err(error) = fsx::write_atomic(&path(data_dir), &bytes, 0o600) {
         tracing::warn!(%error, "cannot note that this manager was removed");
     }
 }
 
-/// Waits until this manager is told that it is no longer one; why, for people.
+/// Waits until this manager learns that it is no longer one; returns the reason.
 pub async fn lost(context: Context, data_dir: &Path) -> String {
     let mut votes = None;
     // At once: a manager that was left behind must not serve for long.
@@ -104,7 +104,7 @@ fn is_anxious(context: &Context) -> bool {
     outside || context.dispatch.contact.watch().borrow().elapsed() > OUT_OF_TOUCH
 }
 
-/// Says when this manager gains or loses its vote.
+/// Logs when this manager gains or loses its vote.
 fn tell_vote(context: &Context, known: &mut Option<bool>) {
     let members = context.raft.members();
     let Some(own) = members.iter().find(|member| member.id == context.node_id) else { return };
@@ -118,7 +118,7 @@ fn tell_vote(context: &Context, known: &mut Option<bool>) {
     }
 }
 
-/// A manager that says that this one is none, speaking for a group that is not behind.
+/// A manager whose group is not behind, and which reports that this one is no member.
 async fn denied_by(context: &Context) -> Option<String> {
     let state = context.raft.view().state;
     let known = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);

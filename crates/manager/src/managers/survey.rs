@@ -1,7 +1,7 @@
 //! Who the managers are and how each is doing.
 //!
-//! The leader knows best; any other manager asks it. Without a leader, or when a stale answer will
-//! do, the asked manager tells what it finds out by itself: whose port answers.
+//! The leader knows best; any other manager asks it. Without a leader, or when a stale result will do, a manager
+//! returns what it can find out by itself: whose port responds.
 
 use std::time::Duration;
 
@@ -12,22 +12,22 @@ use cluster_planner::managers::{self as rules, Seat};
 
 use crate::context::Context;
 
-/// How long the leader may take to tell.
+/// How long the leader may take to respond.
 const LEADER_PATIENCE: Duration = Duration::from_secs(2);
 /// How long another manager's port may take to answer before the manager is taken as silent.
 const REACH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The best answer there is now.
 pub async fn survey(context: &Context, stale: bool) -> pb::ListManagersResponse {
-    if !stale && let Some(told) = from_leader(context).await {
-        return told;
+    if !stale && let Some(survey) = from_leader(context).await {
+        return survey;
     }
     by_trying(context).await
 }
 
 async fn from_leader(context: &Context) -> Option<pb::ListManagersResponse> {
-    if let Some(told) = as_leader(context) {
-        return Some(told);
+    if let Some(survey) = as_leader(context) {
+        return Some(survey);
     }
     let (id, address) = context.raft.leader()?;
     if id == context.node_id {
@@ -36,7 +36,7 @@ async fn from_leader(context: &Context) -> Option<pb::ListManagersResponse> {
     let mut client = context.peers.shared(&address).ok()?;
     let asking = client.survey_managers(SurveyManagersRequest {});
     match tokio::time::timeout(LEADER_PATIENCE, asking).await {
-        Ok(Ok(told)) => Some(told.into_inner()),
+        Ok(Ok(survey)) => Some(survey.into_inner()),
         _ => None,
     }
 }
@@ -46,7 +46,7 @@ pub fn seats(context: &Context) -> Option<Vec<Seat>> {
     let since = context.wellbeing.leads_since()?;
     let state = context.raft.view().state;
     let cluster = state.cluster();
-    // Whoever has not answered in this term is silent since it began, at least.
+    // A manager that has not responded in this term is silent at least since the term began.
     let unheard = since.elapsed();
     let seats = context.raft.seats()?.into_iter().map(|seat| {
         let silent = seat.silent.unwrap_or(unheard).as_millis();
@@ -66,7 +66,7 @@ fn name_of(cluster: Option<&Cluster>, id: NodeId) -> String {
     known.map_or_else(|| id.to_string(), |manager| manager.name.clone())
 }
 
-/// What the leader tells; `None` unless this manager leads.
+/// The leader's survey; `None` unless this manager leads.
 pub fn as_leader(context: &Context) -> Option<pb::ListManagersResponse> {
     let seats = seats(context)?;
     let members = context.raft.members();

@@ -1,6 +1,6 @@
-//! Tells users with every answer where the managers are: `clusterctl` was given the address of one, and must
-//! reach the cluster when that one is gone. And how much this one understands: it passes over what it does not know. And
-//! what time it is in the cluster.
+//! Adds three headers to every response to a user. Where the managers are: `clusterctl` was given the address of
+//! one, and must reach the cluster when that one is gone. How much this manager understands: it ignores fields that
+//! it does not know. And the cluster's time.
 
 use std::task;
 
@@ -13,7 +13,7 @@ use tower::{Layer, Service};
 use crate::access::USERS;
 use crate::clock::ClusterClock;
 
-/// Stands behind the check of who may call: strangers are told nothing.
+/// Runs after the access check, so strangers learn nothing.
 #[derive(Clone)]
 pub struct ContactsLayer {
     raft: RaftNode,
@@ -64,20 +64,20 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let is_users = request.uri().path().starts_with(USERS);
-        let answer = self.inner.call(request);
+        let response = self.inner.call(request);
         if !is_users {
-            return Either::Right(answer);
+            return Either::Right(response);
         }
         let ContactsLayer { raft, clock } = self.layer.clone();
-        let telling = answer.map(move |answered| {
-            let mut answered = answered?;
+        let with_headers = response.map(move |response| {
+            let mut response = response?;
             if let Some(managers) = managers(&raft) {
-                answered.headers_mut().insert(contacts::KEY, managers);
+                response.headers_mut().insert(contacts::KEY, managers);
             }
-            answered.headers_mut().insert(releases::KEY, releases::own().into());
-            answered.headers_mut().insert(time::KEY, clock.now_ms().into());
-            Ok(answered)
+            response.headers_mut().insert(releases::KEY, releases::own().into());
+            response.headers_mut().insert(time::KEY, clock.now_ms().into());
+            Ok(response)
         });
-        Either::Left(telling.boxed())
+        Either::Left(with_headers.boxed())
     }
 }

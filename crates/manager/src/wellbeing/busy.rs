@@ -17,20 +17,20 @@ pub struct Busy {
 }
 
 impl Busy {
-    /// Until when the silence of workers may be the manager's own doing. Once it keeps up they get as much
-    /// time to be heard again as was lost, at most `grace`.
+    /// Until when this manager may have caused the silence of workers. Once it keeps up, they get as much time to
+    /// show up again as was lost, at most `grace`.
     pub fn in_doubt_until(&self, grace: Duration) -> Instant {
         self.last + self.late.min(grace)
     }
 }
 
 #[derive(Default)]
-pub struct Turns {
+pub struct Lateness {
     due: Option<Instant>,
     busy: Option<Busy>,
 }
 
-impl Turns {
+impl Lateness {
     /// A late turn counts while it is still awaited.
     pub fn busy(&self, now: Instant) -> Option<Busy> {
         let late = self.due.map(|due| now.saturating_duration_since(due));
@@ -55,7 +55,7 @@ mod tests {
     #[test]
     fn a_turn_that_comes_late_or_not_at_all_shows_that_a_manager_is_busy() {
         let begun = Instant::now();
-        let mut turns = Turns::default();
+        let mut turns = Lateness::default();
         assert_eq!(turns.busy(begun), None);
         assert!(!turns.next(begun, begun + LATE));
         assert_eq!(turns.busy(begun + LATE * 2), None, "a little late is usual");
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn the_more_time_was_lost_the_more_workers_get() {
         let begun = Instant::now();
-        let mut turns = Turns::default();
+        let mut turns = Lateness::default();
         let mut late_turn = |due: Duration| {
             assert!(!turns.next(begun + due, begun + due));
             let now = begun + due + LATE * 2;

@@ -169,7 +169,7 @@ async fn workers_of_another_manager_may_have_many_images() {
     assert_eq!(told, [(25_000, ""); 2]);
 }
 
-/// A client of the first release reads a service, changes something and sends back what it knows.
+/// A client of 0.1.0 reads a service, changes something and sends back what it knows.
 #[tokio::test]
 async fn an_older_client_takes_no_options_away() {
     let cluster = Cluster::new().await;

@@ -1,4 +1,4 @@
-//! `Exec`: a program in a running task, for whoever may change services.
+//! `Exec`: a program in a running task, for users who may change services.
 //!
 //! Who ran what, where and when is in this manager's log; values of the environment are not.
 
@@ -33,8 +33,8 @@ pub async fn run(
         Some(toolbox) => ("toolbox.args", &toolbox.args),
         None => ("args", &start.args),
     };
-    let is_told = start.copy.is_some() || start.own_command || start.try_name.is_some();
-    if !is_told && args.first().is_none_or(String::is_empty) {
+    let needs_no_args = start.copy.is_some() || start.own_command || start.try_name.is_some();
+    if !needs_no_args && args.first().is_none_or(String::is_empty) {
         let message = format!("field `start.{field}`: names no program");
         return Err(Failure::new(Code::InvalidField, message));
     }

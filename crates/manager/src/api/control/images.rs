@@ -17,13 +17,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::context::Context;
-use crate::dispatch::archives::Incoming;
+use crate::dispatch::archives::IncomingArchive;
 use crate::dispatch::images::{kept, login_for};
 use crate::lookup;
 
-/// How long a worker may take to ask a registry for a digest. Whoever creates a service waits for it.
+/// How long a worker may take to ask a registry for a digest. The creation of a service waits for it.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a worker may take to say what it has loaded: nobody waits for one that has just gone.
+/// How long a worker may take to report what it has loaded: short, because it may have just gone.
 const LOADED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Workers asked for that. An archive is mostly loaded on all.
 const ASKED_MAX: usize = 200;
@@ -161,7 +161,7 @@ async fn ask_nodes(
         [] => Vec::new(),
         ids => context.dispatch.images.ask_everywhere(ids, &request, patience).await,
     };
-    Ok(told(nodes, answers))
+    Ok(by_node(nodes, answers))
 }
 
 /// Takes the archive in, then has the workers load it, a few at a time.
@@ -169,7 +169,7 @@ pub async fn load_images(
     context: &Context,
     mut request: Streaming<pb::LoadImagesRequest>,
 ) -> Result<ReceiverStream<Result<pb::LoadImagesResponse, Status>>, Failure> {
-    let mut incoming = Incoming::new()?;
+    let mut incoming = IncomingArchive::new()?;
     let mut node = None;
     while let Some(part) = request.message().await.map_err(broken)? {
         let named = node.get_or_insert(part.node);
@@ -247,7 +247,7 @@ struct LoadedLast {
 }
 
 impl LoadedLast {
-    /// Where workers of earlier releases do not say when, most of them count.
+    /// If no worker reports when it loaded the image, the digest that most of them have wins.
     fn of(answers: Vec<ImageAnswer>) -> Option<Self> {
         let answers =
             answers.into_iter().filter_map(|answer| Some((answer.node_id, answer.reply?)));
@@ -277,19 +277,19 @@ fn differs(image: &str, nodes: &[&str]) -> String {
     )
 }
 
-type Names = BTreeMap<NodeId, String>;
+type NodeNames = BTreeMap<NodeId, String>;
 
 async fn load_everywhere(
     context: &Context,
     archive: &str,
-    nodes: Names,
+    nodes: NodeNames,
     out: mpsc::Sender<Result<pb::LoadImagesResponse, Status>>,
 ) {
     let load = |(id, name): (NodeId, String)| async move {
         let ask = Some(Ask::Load(archive.to_owned()));
         let request = ImageRequest { ask, ..ImageRequest::default() };
         let answers = context.dispatch.images.ask_everywhere(&[id], &request, LOAD_TIMEOUT).await;
-        told([(id, name)].into(), answers)
+        by_node([(id, name)].into(), answers)
     };
     let mut waiting = nodes.into_iter();
     let mut loading: FuturesUnordered<_> = waiting.by_ref().take(LOADING_MAX).map(load).collect();
@@ -304,7 +304,7 @@ async fn load_everywhere(
 }
 
 /// The node of this name, or all that are ready.
-fn wanted_nodes(state: &State, node: &str) -> Result<Names, Failure> {
+fn wanted_nodes(state: &State, node: &str) -> Result<NodeNames, Failure> {
     if node.is_empty() {
         let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
         return Ok(ready.map(|node| (node.id, node.name.clone())).collect());
@@ -314,10 +314,10 @@ fn wanted_nodes(state: &State, node: &str) -> Result<Names, Failure> {
 }
 
 /// One entry for each node, whether it answered or not.
-fn told(nodes: Names, answers: Vec<ImageAnswer>) -> Vec<pb::NodeImages> {
+fn by_node(nodes: NodeNames, answers: Vec<ImageAnswer>) -> Vec<pb::NodeImages> {
     let mut replies: BTreeMap<String, ImageReply> =
         answers.into_iter().filter_map(|answer| Some((answer.node_id, answer.reply?))).collect();
-    let tell = |(id, node_name): (NodeId, String)| {
+    let entry = |(id, node_name): (NodeId, String)| {
         let node_id = id.to_string();
         let reply = replies.remove(&node_id).unwrap_or_else(|| ImageReply {
             error: "the worker did not answer; it may be away, or of an older release".to_owned(),
@@ -332,7 +332,7 @@ fn told(nodes: Names, answers: Vec<ImageAnswer>) -> Vec<pb::NodeImages> {
             freed_bytes: reply.freed_bytes,
         }
     };
-    nodes.into_iter().map(tell).collect()
+    nodes.into_iter().map(entry).collect()
 }
 
 fn broken(status: Status) -> Failure {
@@ -397,7 +397,7 @@ mod tests {
                 "b",
                 &["n2", "n3"],
             ),
-            // It says nothing of workers that have none.
+            // Workers without the image are not named.
             (&[("n1", "a", Some(5)), ("n2", "", None), ("n3", "a", Some(7))], "a", &[]),
             // Workers of earlier releases know no time.
             (&[("n1", "b", None), ("n2", "a", None), ("n3", "a", None)], "a", &["n1"]),
@@ -409,7 +409,7 @@ mod tests {
             );
         }
         assert_eq!(LoadedLast::of(vec![answer(&("n1", "", None))]), None);
-        let said = differs("app:1", &["w1", "w2", "w3", "w4", "w5", "w6"]);
-        assert!(said.contains("on w1, w2, w3, w4, w5 and 1 more than"), "{said}");
+        let warning = differs("app:1", &["w1", "w2", "w3", "w4", "w5", "w6"]);
+        assert!(warning.contains("on w1, w2, w3, w4, w5 and 1 more than"), "{warning}");
     }
 }

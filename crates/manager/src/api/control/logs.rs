@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Status, Streaming};
 
 use crate::context::Context;
-use crate::dispatch::logs::{Line, QUEUE, Sender, Wanted, interrupt, notice, outgoing};
+use crate::dispatch::logs::{LogItem, LogSender, LogSubject, QUEUE, interrupt, notice, outgoing};
 use crate::lookup;
 
 /// Lines held back to be put in order; past that they go out as they are.
@@ -41,17 +41,17 @@ pub async fn run(
     let mut notices = Vec::new();
     let wanted = match request.task.as_str() {
         "" => {
-            let (service, told) = source(state, lookup::service(state, &request.service)?);
-            notices.extend(told);
-            Wanted::Service(service)
+            let (service, note) = source(state, lookup::service(state, &request.service)?);
+            notices.extend(note);
+            LogSubject::Service(service)
         }
-        text => Wanted::Task(lookup::task(state, text)?.id),
+        text => LogSubject::Task(lookup::task(state, text)?.id),
     };
     notices.extend(silent_nodes(state, wanted));
     // The other managers look up by id.
     match wanted {
-        Wanted::Service(id) => request.service = id.to_string(),
-        Wanted::Task(id) => request.task = id.to_string(),
+        LogSubject::Service(id) => request.service = id.to_string(),
+        LogSubject::Task(id) => request.task = id.to_string(),
     }
     let (lines, gathered) = mpsc::channel(QUEUE);
     for text in notices {
@@ -85,7 +85,7 @@ fn source(state: &State, service: &Service) -> (ServiceId, Option<String>) {
 }
 
 /// Nodes with wanted tasks that cannot answer.
-fn silent_nodes(state: &State, wanted: Wanted) -> Vec<String> {
+fn silent_nodes(state: &State, wanted: LogSubject) -> Vec<String> {
     let mut names: Vec<String> = wanted
         .tasks(state)
         .iter()
@@ -101,7 +101,7 @@ fn silent_nodes(state: &State, wanted: Wanted) -> Vec<String> {
 }
 
 /// Tasks that wrote on nodes that are no more.
-fn removed(state: &State, wanted: Wanted) -> Option<String> {
+fn removed(state: &State, wanted: LogSubject) -> Option<String> {
     let is_gone = |task: &&&Task| {
         task.has_started() && task.node.is_some_and(|node| state.node(node).is_none())
     };
@@ -132,9 +132,9 @@ async fn ask_manager(
     context: Context,
     name: String,
     address: String,
-    wanted: Wanted,
+    wanted: LogSubject,
     request: pb::LogsRequest,
-    lines: Sender,
+    lines: LogSender,
 ) {
     let missing =
         format!("manager {name} did not answer: lines of workers that talk to it are missing");
@@ -183,7 +183,7 @@ async fn ask_manager(
 
 /// Puts lines in the order of their times: all of them when not following, else those that are
 /// there at the start; later ones go out as they come.
-async fn merge(mut gathered: mpsc::Receiver<Line>, out: Sender, follow: bool) {
+async fn merge(mut gathered: mpsc::Receiver<LogItem>, out: LogSender, follow: bool) {
     let (mut held, mut bytes) = (Vec::<pb::LogsResponse>::new(), 0);
     let mut broken: Option<Status> = None;
     let deadline = Instant::now() + FIRST_LINES;

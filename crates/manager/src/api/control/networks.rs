@@ -25,7 +25,7 @@ pub async fn create_network(
     let pb::CreateNetworkRequest { name, labels, internal, subnets, encrypted, ipv6 } = request;
     let subnets = ranges(&subnets)?;
     let state = context.read(false).await?.state;
-    // The first network, which the leader makes, says where addresses come from.
+    // The pool of addresses is set with the first network, which the leader creates.
     let pool = state.network_pool().ok_or_else(|| {
         let text = "not before all managers run this release: then the cluster has networks";
         Failure::new(Code::NotNow, text)

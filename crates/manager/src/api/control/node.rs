@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::page::{page, page_limit};
 use crate::context::Context;
-use crate::lookup::{self, Member};
+use crate::lookup::{self, AnyNode};
 use crate::managers::{change, survey};
 
 /// Tasks named that a drain waits for.
@@ -43,8 +43,8 @@ pub async fn get_node(
 }
 
 async fn find_node(context: &Context, view: &View, text: &str) -> Result<types::Node, Failure> {
-    match lookup::member(&view.state, text)? {
-        Member::Worker(node) => {
+    match lookup::any_node(&view.state, text)? {
+        AnyNode::Worker(node) => {
             let mut shown = object::node(&view.state, node);
             if node.spec.availability == Availability::Drain {
                 let now_ms = context.clock.now_ms();
@@ -57,7 +57,7 @@ async fn find_node(context: &Context, view: &View, text: &str) -> Result<types::
             }
             Ok(shown)
         }
-        Member::Manager(id, _) => {
+        AnyNode::Manager(id, _) => {
             let found = managers_as_nodes(context, view, |other, _| other == id).await.pop();
             found.ok_or_else(|| Failure::not_found("node", text))
         }
@@ -135,7 +135,7 @@ pub fn update_command(
     let held = state.node(id).filter(|node| node.spec.availability == Availability::Drain);
     let silent = request.drain_deadline_ms.is_none() && request.drain_force.is_none();
     let drain = match held {
-        // Whoever only relabels a draining node does not speak of its bounds.
+        // A request that only relabels a draining node keeps the limits of the drain.
         Some(held) if silent && availability == Availability::Drain => held.spec.drain,
         _ => DrainPolicy {
             deadline_at_ms: request.drain_deadline_ms.map(|after_ms| at_ms + after_ms),
@@ -152,9 +152,9 @@ pub async fn remove_node(
     request: pb::RemoveNodeRequest,
 ) -> Result<pb::RemoveNodeResponse, Status> {
     let view = context.read(false).await?;
-    let id = match lookup::member(&view.state, &request.node)? {
-        Member::Worker(node) => node.id,
-        Member::Manager(id, manager) => {
+    let id = match lookup::any_node(&view.state, &request.node)? {
+        AnyNode::Worker(node) => node.id,
+        AnyNode::Manager(id, manager) => {
             remove_manager(context, id, manager, request.force).await?;
             return Ok(pb::RemoveNodeResponse { id: id.to_string() });
         }

@@ -36,7 +36,7 @@ pub async fn save_snapshot(
     let (sender, receiver) = mpsc::channel(QUEUE);
     tracing::info!(index = view.applied_index, "a snapshot is read out");
     tokio::task::spawn_blocking(move || {
-        let mut parts = Parts { sender, buffer: Vec::with_capacity(CHUNK), bytes: 0 };
+        let mut parts = PartWriter { sender, buffer: Vec::with_capacity(CHUNK), bytes: 0 };
         let at = (view.term, view.applied_index);
         let written = Header::of(&view.state, at, date_ms(), env!("CARGO_PKG_VERSION"))
             .and_then(|header| cluster_archive::write(&header, &view.state, &mut parts));
@@ -49,13 +49,13 @@ pub async fn save_snapshot(
     Ok(ReceiverStream::new(receiver))
 }
 
-struct Parts {
+struct PartWriter {
     sender: mpsc::Sender<Result<pb::SaveSnapshotResponse, Status>>,
     buffer: Vec<u8>,
     bytes: u64,
 }
 
-impl Parts {
+impl PartWriter {
     fn send(&self, part: Part) -> io::Result<()> {
         let sent = self.sender.blocking_send(Ok(pb::SaveSnapshotResponse { part: Some(part) }));
         sent.map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the reader has left"))
@@ -76,7 +76,7 @@ impl Parts {
     }
 }
 
-impl io::Write for Parts {
+impl io::Write for PartWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = (CHUNK - self.buffer.len()).min(bytes.len());
         self.buffer.extend_from_slice(&bytes[..taken]);

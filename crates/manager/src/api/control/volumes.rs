@@ -14,10 +14,10 @@ use cluster_wire::{Code, Failure};
 use crate::context::Context;
 use crate::dispatch::volumes::{Measured, measure};
 use crate::ids::mint;
-use crate::lookup::{self, Member};
+use crate::lookup::{self, AnyNode};
 
 /// A failed move is tried again after a minute where it is still wanted.
-const TROUBLE_TOLD_MS: u64 = 10 * 60 * 1000;
+const TROUBLE_SHOWN_MS: u64 = 10 * 60 * 1000;
 
 pub async fn list_volumes(
     context: &Context,
@@ -132,16 +132,16 @@ async fn refuse_plain(context: &Context, name: &str) -> Result<(), Failure> {
 }
 
 fn worker(state: &State, text: &str) -> Result<NodeId, Failure> {
-    match lookup::member(state, text)? {
-        Member::Worker(node) => Ok(node.id),
-        Member::Manager(..) => {
+    match lookup::any_node(state, text)? {
+        AnyNode::Worker(node) => Ok(node.id),
+        AnyNode::Manager(..) => {
             let message = format!("field `node`: `{text}` is a manager, which runs no tasks");
             Err(Failure::new(Code::InvalidField, message))
         }
     }
 }
 
-/// Why a user's move would end with tasks that wait. What speaks against the move itself is said when it is written.
+/// Why a user's move would leave tasks waiting. `apply` checks the move itself.
 fn objection(state: &State, volume: &str, part: PartName, to: NodeId) -> Option<String> {
     let node = state.node(to)?;
     let is_refused = state.is_down(to) || node.spec.availability == Availability::Drain;
@@ -198,14 +198,14 @@ fn users(state: &State, name: &str) -> Vec<String> {
     users.collect()
 }
 
-/// Why a part did not get to another node: for as long as it shall leave its own, and a while longer for who moved it
-/// by hand. Data that did not get in is nowhere else.
+/// Why a part did not reach another node. Shown while its node is drained, for a while after a manual move, and
+/// always for an import, whose data is nowhere else.
 fn trouble<'a>(state: &State, part: &'a Part, now_ms: u64) -> Option<&'a str> {
     let home = state.node(part.home);
-    let shall_leave = home.is_some_and(|home| home.spec.availability == Availability::Drain);
+    let is_drained = home.is_some_and(|home| home.spec.availability == Availability::Drain);
     let trouble = part.trouble.as_ref()?;
-    let is_told = part.epoch == 0 || shall_leave || now_ms < trouble.at_ms + TROUBLE_TOLD_MS;
-    is_told.then_some(trouble.message.as_str())
+    let is_shown = part.epoch == 0 || is_drained || now_ms < trouble.at_ms + TROUBLE_SHOWN_MS;
+    is_shown.then_some(trouble.message.as_str())
 }
 
 fn shown(
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_move_that_failed_is_told_while_it_is_wanted_and_not_for_ever() {
+    fn a_move_that_failed_is_shown_while_it_is_wanted_and_not_for_ever() {
         let (mut state, home) = (State::default(), NodeId(1));
         let mut write = |command| {
             let index = state.node(home).map_or(1, |node| node.version + 1);
@@ -296,10 +296,13 @@ mod tests {
 
         let trouble_at = |at_ms| Trouble { to: NodeId(2), at_ms, message: "no rsync".into() };
         let part = Part { trouble: Some(trouble_at(1000)), ..Part::new(home, 1) };
-        let told = |state, part: &Part, after_ms| trouble(state, part, 1000 + after_ms).is_some();
-        assert!(told(&active, &part, 1000) && told(&drained, &part, 100 * TROUBLE_TOLD_MS));
-        assert!(!told(&active, &part, TROUBLE_TOLD_MS), "the drain was taken back");
+        let is_shown =
+            |state, part: &Part, after_ms| trouble(state, part, 1000 + after_ms).is_some();
+        assert!(
+            is_shown(&active, &part, 1000) && is_shown(&drained, &part, 100 * TROUBLE_SHOWN_MS)
+        );
+        assert!(!is_shown(&active, &part, TROUBLE_SHOWN_MS), "the drain was taken back");
         let incoming = Part { epoch: 0, ..part };
-        assert!(told(&active, &incoming, 100 * TROUBLE_TOLD_MS));
+        assert!(is_shown(&active, &incoming, 100 * TROUBLE_SHOWN_MS));
     }
 }

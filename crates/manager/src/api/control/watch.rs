@@ -54,8 +54,8 @@ pub async fn watch_service(
             }
             let now_ms = clock.now_ms();
             let shown = response(&last, id, now_ms);
-            // Whether a node is heard decides what its tasks count for and why they wait; most else
-            // that changes of it is not seen here.
+            // Whether a node is up decides how its tasks count and why they wait; most other changes of a node do
+            // not show here.
             if nodes && is_same(&response(&before, id, now_ms), &shown) {
                 continue;
             }

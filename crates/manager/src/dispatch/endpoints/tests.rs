@@ -52,20 +52,20 @@ fn a_large_service_comes_in_several_messages_and_the_others_beside_it() {
     assert_eq!((of("a").len(), of("d").len()), (1, 1));
 }
 
-/// What a session has been told: backends by service and task, and the networks.
+/// What a session has received: backends by service and task, and the networks.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Heard(BTreeMap<String, BTreeMap<String, pb::Backend>>, Shared);
+struct Received(BTreeMap<String, BTreeMap<String, pb::Backend>>, NetworkPicture);
 
 /// Nodes, and services with their tasks.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Shared {
+struct NetworkPicture {
     networks: Vec<pb::Network>,
     nodes: BTreeMap<String, pb::NetworkNode>,
     services: BTreeMap<String, (pb::NetworkService, BTreeMap<String, pb::NetworkTask>)>,
 }
 
-impl Shared {
-    fn hear(&mut self, news: &pb::Networks) {
+impl NetworkPicture {
+    fn receive(&mut self, news: &pb::Networks) {
         if !news.pool.is_empty() {
             self.networks.clone_from(&news.networks);
         }
@@ -89,14 +89,14 @@ impl Shared {
     }
 }
 
-impl Heard {
-    fn hear(&mut self, messages: &[pb::Endpoints]) {
+impl Received {
+    fn receive(&mut self, messages: &[pb::Endpoints]) {
         if messages[0].full {
             *self = Self::default();
         }
         for message in messages {
             if let Some(networks) = &message.networks {
-                self.1.hear(networks);
+                self.1.receive(networks);
             }
             for service in &message.services {
                 let known = self.0.entry(service.service_id.clone()).or_default();
@@ -114,9 +114,9 @@ impl Heard {
     }
 
     fn of(state: &State) -> Self {
-        let mut heard = Self::default();
-        heard.hear(&full_endpoints(state));
-        heard
+        let mut received = Self::default();
+        received.receive(&full_endpoints(state));
+        received
     }
 }
 
@@ -266,8 +266,8 @@ impl Life {
 }
 
 /// Routers refuse a picture in which two nodes have an address.
-fn is_apart(heard: &Heard) -> bool {
-    let blocks = heard.1.nodes.values().flat_map(|node| &node.blocks);
+fn is_apart(received: &Received) -> bool {
+    let blocks = received.1.nodes.values().flat_map(|node| &node.blocks);
     let blocks: Vec<Range> = blocks.map(|block| block.parse().expect("a range")).collect();
     blocks
         .iter()
@@ -275,40 +275,40 @@ fn is_apart(heard: &Heard) -> bool {
         .all(|(place, one)| blocks[place + 1..].iter().all(|other| !one.overlaps(*other)))
 }
 
-/// Whenever a session begins, and however many deltas of before it hears again: after each delta it
-/// knows what a full set would say.
+/// Whenever a session begins, and however many earlier deltas it receives again: after each delta it knows what a
+/// full set would contain.
 #[test]
 fn deltas_lead_where_full_sets_lead() {
     let mut news = 0;
     for seed in 0..40 {
         let mut life = Life::new(seed);
-        let mut told = State::default();
+        let mut published = State::default();
         let mut deltas: Vec<Vec<pb::Endpoints>> = Vec::new();
-        let mut sessions: Vec<Heard> = Vec::new();
+        let mut sessions: Vec<Received> = Vec::new();
         for _ in 0..200 {
             life.step();
             if life.rng.random_bool(0.5) {
                 continue;
             }
             if life.rng.random_bool(0.1) {
-                let mut heard = Heard::of(&told);
+                let mut received = Received::of(&published);
                 let again = life.rng.random_range(0..=deltas.len().min(4));
                 for delta in &deltas[deltas.len() - again..] {
-                    heard.hear(delta);
+                    received.receive(delta);
                 }
-                assert_eq!(heard, Heard::of(&told), "seed {seed}, {again} deltas again");
-                sessions.push(heard);
+                assert_eq!(received, Received::of(&published), "seed {seed}, {again} deltas again");
+                sessions.push(received);
             }
-            if life.state.endpoints_version() == told.endpoints_version() {
-                assert_eq!(Heard::of(&life.state), Heard::of(&told), "seed {seed}");
+            if life.state.endpoints_version() == published.endpoints_version() {
+                assert_eq!(Received::of(&life.state), Received::of(&published), "seed {seed}");
                 continue;
             }
-            let delta = endpoint_delta(&told, &life.state, &life.state.changes(&told));
-            told = life.state.clone();
-            for heard in &mut sessions {
-                heard.hear(&delta);
-                assert_eq!(*heard, Heard::of(&told), "seed {seed}");
-                assert!(is_apart(heard), "seed {seed}: {:#?}", heard.1.nodes);
+            let delta = endpoint_delta(&published, &life.state, &life.state.changes(&published));
+            published = life.state.clone();
+            for received in &mut sessions {
+                received.receive(&delta);
+                assert_eq!(*received, Received::of(&published), "seed {seed}");
+                assert!(is_apart(received), "seed {seed}: {:#?}", received.1.nodes);
             }
             deltas.push(delta);
             news += 1;

@@ -1,5 +1,5 @@
-//! What a worker says: heartbeats, acknowledgements and reports. Nothing here waits for anything
-//! but the worker, so a heartbeat is never kept waiting.
+//! What a worker sends: heartbeats, acknowledgements and reports. Nothing here waits for anything but the worker, so
+//! a heartbeat is never delayed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant as Moment};
@@ -42,9 +42,9 @@ pub(super) struct Inbound<'a> {
     reported: watch::Sender<u64>,
     /// For answers to heartbeats: one that finds no room is left out, the next counts for it too.
     out: Sender,
-    /// The newest heartbeat that is not answered yet, and when it was heard.
+    /// The newest heartbeat that is not answered yet, and when it was received.
     unanswered: Option<(u64, Moment)>,
-    /// How far the worker's date is behind the cluster's, as the report says that was under way the shortest.
+    /// How far the worker's date is behind the cluster's, judging by the report that arrived fastest.
     behind_ms: Option<i64>,
 }
 
@@ -130,9 +130,9 @@ impl<'a> Inbound<'a> {
         Instant::now() + Duration::from_millis(lease.saturating_mul(2))
     }
 
-    /// Proposes the node as ready if the state has it otherwise, one proposal at a time, beside the
-    /// session; the outcome shows in the state. Each message is an occasion: a node that was taken
-    /// for dead is ready again as soon as it is heard.
+    /// Proposes the node as ready if the state has it otherwise, one proposal at a time, without blocking the
+    /// session; the outcome shows in the state. Called for each message, so a node that was declared down is ready
+    /// again as soon as it sends one.
     fn declare_ready(&mut self, state: &State) -> Result<(), Failure> {
         let node = self.who.standing(state)?;
         let recorded = node.state == NodeState::Ready && node.description == self.description;
@@ -153,51 +153,51 @@ impl<'a> Inbound<'a> {
         Ok(())
     }
 
-    /// Answers a report's recording, to be waited for.
+    /// Handles a message. For a report, returns the future that records it.
     fn received(
         &mut self,
         message: pb::WorkerMessage,
         pending: usize,
     ) -> Result<Option<Recorded>, Failure> {
-        let (hearing, node) = (&self.dispatch.hearing, self.who.node);
+        let (live_nodes, node) = (&self.dispatch.live_nodes, self.who.node);
         match message.item {
             Some(In::Acknowledge(acknowledge)) => {
-                hearing.acknowledged(node, acknowledge.endpoints_version);
+                live_nodes.acknowledged(node, acknowledge.endpoints_version);
             }
             Some(In::Heartbeat(heartbeat)) => {
-                hearing.heard(node);
+                live_nodes.seen(node);
                 if heartbeat.sequence > 0 {
                     self.unanswered = Some((heartbeat.sequence, Moment::now()));
                 }
                 self.note_health(&heartbeat.trouble);
             }
             Some(In::Report(report)) => {
-                hearing.heard(node);
+                live_nodes.seen(node);
                 return Ok(Some(self.report(report, pending)?));
             }
             Some(In::Hello(_)) => {
                 return Err(Failure::new(Code::InvalidField, "hello came twice"));
             }
             Some(In::ImageReply(reply)) => {
-                hearing.heard(node);
+                live_nodes.seen(node);
                 self.dispatch.images.answered(node, reply);
             }
             Some(In::VolumeReport(report)) => {
-                hearing.heard(node);
+                live_nodes.seen(node);
                 let dispatch = self.dispatch.clone();
                 tokio::spawn(async move {
                     volumes::record(&dispatch.raft, &dispatch.clock, node, report).await
                 });
             }
             Some(In::KeptImagesWanted(_)) => {
-                hearing.heard(node);
+                live_nodes.seen(node);
                 let kept = images::kept(&self.dispatch.raft.view().state);
                 // A worker that does not read asks again.
                 let item = Some(Out::KeptImages(kept));
                 let _ = self.out.try_send(Ok(pb::ManagerMessage { item }));
             }
-            // A newer worker may say what we do not know; it is alive.
-            None => hearing.heard(node),
+            // A newer worker may send what we do not know; it is alive.
+            None => live_nodes.seen(node),
         }
         Ok(None)
     }
@@ -225,8 +225,8 @@ impl<'a> Inbound<'a> {
             report.tasks.into_iter().map(wire::report_from_pb).collect::<Result<Vec<_>, _>>()?;
         let now_ms = self.dispatch.clock.now_ms();
         self.behind_ms = behind(self.behind_ms, report.now_ms, now_ms);
-        for told in &mut reports {
-            told.at_ms = in_cluster_time(told.at_ms, self.behind_ms);
+        for task in &mut reports {
+            task.at_ms = in_cluster_time(task.at_ms, self.behind_ms);
         }
         let (dispatch, node) = (self.dispatch.clone(), self.who.node);
         Ok(Box::pin(async move {
@@ -249,11 +249,11 @@ fn in_cluster_time(at_ms: u64, behind_ms: Option<i64>) -> u64 {
     at_ms.saturating_add_signed(wrong.unwrap_or_default())
 }
 
-/// Resolves when this manager has been in touch with the leader since it heard the heartbeat: a
-/// worker that is heard only by a manager that is cut off itself is not heard.
+/// Resolves when this manager has been in contact with the leader since it received the heartbeat: a heartbeat that
+/// reaches only a cut-off manager does not count.
 async fn confirmed(contact: &mut watch::Receiver<Moment>, unanswered: Option<(u64, Moment)>) {
     let in_touch = match unanswered {
-        Some((_, heard)) => contact.wait_for(|last| *last >= heard).await.is_ok(),
+        Some((_, received)) => contact.wait_for(|last| *last >= received).await.is_ok(),
         None => false,
     };
     if !in_touch {
@@ -284,7 +284,7 @@ mod tests {
             let behind_ms = behind(None, Some(by_worker(now_ms)), now_ms);
             assert_eq!(in_cluster_time(by_worker(began_ms), behind_ms), began_ms);
         }
-        // A report that was held up says nothing of the date.
+        // A delayed report does not change the estimate.
         let behind_ms =
             behind(behind(None, Some(now_ms - 300), now_ms), Some(now_ms - 5000), now_ms);
         assert_eq!(in_cluster_time(began_ms, behind_ms), began_ms);

@@ -1,8 +1,8 @@
-//! The last door before workers of older releases.
+//! The last check before a task is sent to a worker of an older release.
 //!
-//! They pass over what they do not know: a container that was to be confined would run there without its
-//! limits. Placement leaves such nodes out; a worker that went back to an older release may still have a task
-//! that waits to begin. It must not, and its user must hear why.
+//! Such workers ignore what they do not know: a container that was to be confined would run there without its
+//! limits. Placement leaves such nodes out, but a worker that was downgraded may still have a task that waits to
+//! begin. It must not begin, and its user must learn why.
 
 use cluster_model::understanding::KNOWS_VOLUMES;
 use cluster_model::{Observed, Service, State, StatusReport, Task, TaskSpec};
@@ -21,7 +21,7 @@ pub(super) fn is_withheld(state: &State, service: &Service, task: &Task, underst
     is_new && service.task_spec(task.revision).is_some_and(|spec| is_beyond(spec))
 }
 
-/// What the worker would say of it if it knew better; none if that is recorded.
+/// The report that the worker would send if it could judge the task; none if that is recorded.
 pub(super) fn refusal(task: &Task, at_ms: u64) -> Option<StatusReport> {
     let error = Some(REFUSED.into());
     let refusal = StatusReport { error, ..StatusReport::new(task.id, Observed::Rejected, at_ms) };

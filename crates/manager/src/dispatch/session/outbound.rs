@@ -1,5 +1,5 @@
-//! What a worker is told: who the managers are, what to run, where published ports lead, which of
-//! its reports are recorded, whose output is wanted.
+//! What is sent to a worker: where the managers are, what to run, where published ports lead, which of its reports
+//! are recorded, whose output is wanted.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -38,22 +38,22 @@ pub(super) struct Outbound<'a> {
     /// Of the last assignments message.
     sequence: u64,
     receipts: Receipts,
-    /// Managers' addresses as last told.
+    /// The managers' addresses as last sent.
     managers: Vec<String>,
-    /// What was told of certificates last.
+    /// The version of the trusted CAs and revocations that was sent last.
     trust: Option<u64>,
     /// The logins for registries that the worker has.
     logins: pb::Logins,
     /// Secrets and configs that the worker has.
     secrets: BTreeSet<secrets::FileKey>,
-    /// What it has to do for volumes, as last told.
+    /// What it has to do for volumes, as last sent.
     volume_work: Option<pb::VolumeWork>,
-    /// The withdrawn version that was told last.
+    /// The withdrawn version that was sent last.
     withdrawn: u64,
     /// Later ones that tasks here wait for.
     awaited: BTreeSet<u64>,
     /// What the worker knows of its tasks.
-    told: BTreeMap<TaskId, Held>,
+    sent: BTreeMap<TaskId, Held>,
     /// Specs the worker holds: those of tasks it knows.
     specs: HashSet<Revision>,
     abilities: Abilities,
@@ -83,7 +83,7 @@ impl<'a> Outbound<'a> {
             volume_work: None,
             withdrawn: 0,
             awaited: BTreeSet::new(),
-            told: BTreeMap::new(),
+            sent: BTreeMap::new(),
             specs: HashSet::new(),
             abilities,
             refusals: Vec::new(),
@@ -144,9 +144,9 @@ impl<'a> Outbound<'a> {
         self.full_set(&view, &held).await?;
         self.volume_work(&view.state).await?;
         self.endpoints(self.dispatch.endpoints.full()).await?;
-        // What was reached before this session is news to its worker.
+        // The worker does not know what was reached before this session.
         let version = self.dispatch.endpoints.withdrawn();
-        self.tell_withdrawn(version).await
+        self.send_withdrawn(version).await
     }
 
     async fn acknowledge(&mut self) -> Result<(), Failure> {
@@ -154,16 +154,16 @@ impl<'a> Outbound<'a> {
         self.push(Out::Reported(pb::Reported { sequence })).await
     }
 
-    /// Says that versions of endpoints are followed everywhere, as far as a task here waits for that.
+    /// Sends the version of endpoints that all workers follow, if a task here waits for it.
     async fn withdrawn(&mut self) -> Result<(), Failure> {
         let version = self.dispatch.endpoints.withdrawn();
         if self.awaited.first().is_none_or(|awaited| *awaited > version) {
             return Ok(());
         }
-        self.tell_withdrawn(version).await
+        self.send_withdrawn(version).await
     }
 
-    async fn tell_withdrawn(&mut self, version: u64) -> Result<(), Failure> {
+    async fn send_withdrawn(&mut self, version: u64) -> Result<(), Failure> {
         self.awaited.retain(|awaited| *awaited > version);
         self.withdrawn = version;
         self.send(Out::Withdrawn(pb::Withdrawn { version })).await
@@ -184,7 +184,7 @@ impl<'a> Outbound<'a> {
         .await
     }
 
-    /// Says where the managers are, when that is news.
+    /// Sends the managers' addresses, if they changed.
     async fn managers(&mut self, state: &State) -> Result<(), Failure> {
         let Some(cluster) = state.cluster() else { return Ok(()) };
         let addresses: Vec<String> =
@@ -196,10 +196,10 @@ impl<'a> Outbound<'a> {
         self.send(Out::Managers(pb::Managers { addresses })).await
     }
 
-    /// Says what the worker must know of certificates, when that is news.
+    /// Sends what the worker must know about certificates, if that changed.
     async fn trust(&mut self, state: &State) -> Result<(), Failure> {
         let version = state.security().map_or(0, |security| security.trust_version);
-        if self.trust.is_some_and(|told| told >= version) {
+        if self.trust.is_some_and(|sent| sent >= version) {
             return Ok(());
         }
         self.trust = Some(version);
@@ -214,7 +214,7 @@ impl<'a> Outbound<'a> {
         .await
     }
 
-    /// Hands the worker the credentials for images that it may have to pull, before it is told to.
+    /// Sends the credentials for images that the worker may have to pull, before the tasks that need them.
     async fn logins(&mut self, state: &State) -> Result<(), Failure> {
         let logins = images::logins_for_node(state, self.who.node);
         if logins == self.logins {
@@ -224,12 +224,12 @@ impl<'a> Outbound<'a> {
         self.send(Out::Logins(logins)).await
     }
 
-    /// Says what there is to do for volumes beside running tasks, when that is news.
+    /// Sends what there is to do for volumes beside running tasks, if that changed.
     async fn volume_work(&mut self, state: &State) -> Result<(), Failure> {
         if self.abilities.understands < KNOWS_VOLUMES || !state.has_had_volumes() {
             return Ok(());
         }
-        // Also nothing: the worker may still do what an earlier session said.
+        // Sent even when empty: the worker may still be doing what an earlier session asked for.
         let work = volumes::work(state, self.who.node);
         if self.volume_work.as_ref() == Some(&work) {
             return Ok(());
@@ -238,9 +238,9 @@ impl<'a> Outbound<'a> {
         self.send(Out::VolumeWork(work)).await
     }
 
-    /// Hands the worker the secrets and configs of the tasks that the next message tells it to run.
+    /// Sends the secrets and configs of the tasks that the next message assigns.
     async fn secrets(&mut self, state: &State) -> Result<(), Failure> {
-        let live = self.told.iter().filter(|(_, held)| held.desired < Desired::Shutdown);
+        let live = self.sent.iter().filter(|(_, held)| held.desired < Desired::Shutdown);
         let live = live.map(|(id, _)| *id);
         let used = secrets::of_tasks(state, self.who.node, live, &self.secrets);
         self.secrets = used.keys().copied().collect();
@@ -269,8 +269,8 @@ impl<'a> Outbound<'a> {
             match view.state.task(id).filter(|task| task.node == Some(self.who.node)) {
                 Some(task) => tasks.extend(self.assignment(&view.state, task)),
                 None => {
-                    if let Some(told) = self.told.remove(&id) {
-                        self.forget_spec((told.service, told.revision));
+                    if let Some(sent) = self.sent.remove(&id) {
+                        self.forget_spec((sent.service, sent.revision));
                         removed.push(id.to_string());
                     }
                 }
@@ -285,7 +285,7 @@ impl<'a> Outbound<'a> {
         self.withdrawn().await
     }
 
-    /// All that the worker should run; it need not hear that again if it is what it holds.
+    /// Sends all that the worker should run, unless that is what it holds.
     async fn full_set(&mut self, view: &View, digest: &[u8]) -> Result<(), Failure> {
         if !digest.is_empty() && self.is_held(&view.state, digest) {
             self.secrets(&view.state).await?;
@@ -313,11 +313,11 @@ impl<'a> Outbound<'a> {
         for held in all.values() {
             self.learn(held);
         }
-        self.told = all;
+        self.sent = all;
         true
     }
 
-    /// A task as the worker has to see it; none when that is what it was told before.
+    /// A task as the worker has to see it; none if that was sent before.
     fn assignment(&mut self, state: &State, task: &Task) -> Option<pb::Assignment> {
         let service = state.service(task.service)?;
         if older::is_withheld(state, service, task, self.abilities.understands) {
@@ -325,12 +325,12 @@ impl<'a> Outbound<'a> {
             return None;
         }
         let held = Held::of(service, task);
-        if self.told.get(&task.id) == Some(&held) {
+        if self.sent.get(&task.id) == Some(&held) {
             return None;
         }
         let mut assignment = wire::assignment(service, task, &held, self.learn(&held));
         // Once: the worker keeps it for the task.
-        if !self.told.contains_key(&task.id) {
+        if !self.sent.contains_key(&task.id) {
             let own = own_spec(state, service, task);
             assignment.spec = own.as_ref().map(task_spec_to_pb).or(assignment.spec);
         }
@@ -341,7 +341,7 @@ impl<'a> Outbound<'a> {
         }
         assignment.addresses = networks::addresses(state, task);
         assignment.volumes = volumes::of_task(state, task);
-        self.told.insert(task.id, held);
+        self.sent.insert(task.id, held);
         Some(assignment)
     }
 
@@ -352,7 +352,7 @@ impl<'a> Outbound<'a> {
         }
     }
 
-    /// Answers whether the worker lacks the spec.
+    /// Returns whether the worker lacks the spec.
     fn learn(&mut self, held: &Held) -> bool {
         if held.withdrawn > self.withdrawn {
             self.awaited.insert(held.withdrawn);
@@ -362,7 +362,7 @@ impl<'a> Outbound<'a> {
 
     /// The worker keeps the specs of tasks it knows, and so do we.
     fn forget_spec(&mut self, revision: Revision) {
-        if !self.told.values().any(|told| (told.service, told.revision) == revision) {
+        if !self.sent.values().any(|sent| (sent.service, sent.revision) == revision) {
             self.specs.remove(&revision);
         }
     }

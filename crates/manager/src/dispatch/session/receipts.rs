@@ -1,5 +1,5 @@
-//! When a worker is told which of its reports are recorded. It keeps them until then, and nobody waits for
-//! that; told alone, each would cost a manager of thousands as much as an assignment.
+//! When a worker is sent a receipt for its recorded reports. It keeps them until then, and nothing waits for that;
+//! sent alone, each receipt would cost a manager of thousands as much as an assignment.
 
 use std::time::Duration;
 
@@ -16,18 +16,17 @@ pub(super) struct Receipts {
     /// Reports up to this one are recorded.
     recorded: u64,
     /// The worker knows it of those up to this one.
-    told: u64,
+    sent: u64,
     at: Instant,
 }
 
 impl Receipts {
     pub fn new() -> Self {
-        Self { recorded: 0, told: 0, at: Instant::now() }
+        Self { recorded: 0, sent: 0, at: Instant::now() }
     }
 
-    /// Reports up to `sequence` are recorded; none beyond those before means that a message has just gone
-    /// out. The number is the worker's, so it may be anything.
-    /// Answers whether the worker is to be told now.
+    /// Reports up to `sequence` are recorded; if that is nothing new, a message has just gone out. The number is the
+    /// worker's, so it may be anything. Returns whether to send the receipt now.
     pub fn recorded(&mut self, sequence: u64, now: Instant, sessions: usize) -> bool {
         let went_out = sequence <= self.recorded;
         if !self.are_owed() {
@@ -35,23 +34,23 @@ impl Receipts {
             self.at = now + PAUSE.saturating_mul(sessions).min(PAUSE_MAX);
         }
         self.recorded = self.recorded.max(sequence);
-        let waiting = self.recorded - self.told;
+        let waiting = self.recorded - self.sent;
         waiting >= WAITING_MAX || (went_out && waiting > 0)
     }
 
     pub fn are_owed(&self) -> bool {
-        self.recorded > self.told
+        self.recorded > self.sent
     }
 
-    /// When the worker is told at the latest, if anything is owed.
+    /// When the receipt is sent at the latest, if one is owed.
     pub fn at(&self) -> Instant {
         self.at
     }
 
-    /// What to tell.
+    /// The number for the receipt.
     pub fn take(&mut self) -> u64 {
-        self.told = self.recorded;
-        self.told
+        self.sent = self.recorded;
+        self.sent
     }
 }
 

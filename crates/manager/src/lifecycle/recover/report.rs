@@ -1,4 +1,4 @@
-//! What a recovery says before and after.
+//! What a recovery prints before and after.
 
 use std::fmt::Write as _;
 

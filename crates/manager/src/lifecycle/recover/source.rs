@@ -17,8 +17,8 @@ use crate::lifecycle::{raft_dir, unlock};
 use cluster_raft::disk::OsDisk;
 use cluster_raft::offline::{self, Beginning};
 
-/// Terms and indexes of the new beginning are at least so far above the old ones: more than a group of old
-/// managers could reach by itself before it hears that it is out.
+/// Terms and indexes after a recovery are at least this far above the old ones: more than a group of old managers
+/// could reach before it learns that it is out.
 const AHEAD_MIN: u64 = 1_000_000;
 
 /// A state, who had it, and who goes on with it.
@@ -135,8 +135,8 @@ pub fn from_snapshot(cli: &Recover, file: &Path) -> anyhow::Result<Source> {
     finish(state, cluster_id, position, kind, dropped, name, address.to_string())
 }
 
-/// Further ahead with each millisecond: a snapshot may be restored a second time, and workers refuse what is older than
-/// what the first group told them.
+/// Further ahead with each millisecond: a snapshot may be restored a second time, and workers refuse what is older
+/// than what the first group sent them.
 fn beginning(index: u64, term: u64, date_ms: u64) -> Beginning {
     let ahead = date_ms.max(AHEAD_MIN);
     Beginning { index: index.saturating_add(ahead), term: term.saturating_add(ahead) }

@@ -20,8 +20,7 @@ const ASK_MAX: Duration = Duration::from_secs(10);
 /// Start a new cluster on this machine: check it, write the settings of cluster-manager.service,
 /// start it now and at every boot.
 ///
-/// Prints the commands that let other machines join. Given again, it goes on where it was, or says
-/// that all is done.
+/// Prints the commands that let other machines join. Safe to repeat: it resumes where it stopped.
 #[derive(Clone, Debug, Args)]
 pub struct Init {
     #[command(flatten)]
@@ -31,7 +30,7 @@ pub struct Init {
     #[arg(long, value_name = "NAME", default_value = "cluster")]
     pub cluster_name: String,
 
-    /// How often workers of the new cluster speak
+    /// How often workers of the new cluster send a heartbeat
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = settings::duration)]
     pub heartbeat_period: Duration,
 

@@ -15,8 +15,7 @@ const COMMAND: &str = "cluster-manager join";
 /// Make this machine a further manager: check it, write the settings of cluster-manager.service,
 /// start it now and at every boot.
 ///
-/// Given again, it goes on where it was, or says that all is done. The token does not stay on a
-/// machine that has joined.
+/// Safe to repeat: it resumes where it stopped. The token does not stay on a machine that has joined.
 #[derive(Clone, Debug, Args)]
 pub struct Join {
     /// Managers of the cluster

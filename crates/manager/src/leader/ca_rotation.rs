@@ -1,4 +1,4 @@
-//! Moves a change of the CA on, one phase after the other.
+//! Advances a rotation of the CA, one phase after the other.
 
 use std::time::Duration;
 
