@@ -90,12 +90,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
         }
         let done = match plan.changes.is_empty() {
             true => PassResult::Nothing,
-            false if is(Mutant::DoublePlacement) => {
-                let context = context.clone();
-                tokio::spawn(async move { propose(&context, plan.changes).await });
-                (last, wake_at) = (None, Some(Instant::now() + PAUSE_MIN));
-                PassResult::Some
-            }
+            false if is(Mutant::DoublePlacement) => propose_unawaited(&context, plan.changes).await,
             false => propose(&context, plan.changes).await,
         };
         if let Some(at_ms) = plan.wake_at_ms {
@@ -268,6 +263,14 @@ async fn propose(context: &Context, mut changes: Vec<Change>) -> PassResult {
             PassResult::Failed
         }
     }
+}
+
+/// A deliberate bug for the simulation: the next pass looks at everything before this plan is applied.
+async fn propose_unawaited(context: &Context, changes: Vec<Change>) -> PassResult {
+    let context = context.clone();
+    tokio::spawn(async move { propose(&context, changes).await });
+    tokio::time::sleep(PAUSE_MIN).await;
+    PassResult::Failed
 }
 
 #[cfg(test)]
