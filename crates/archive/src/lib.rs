@@ -38,7 +38,7 @@ const LEVEL: i32 = 3;
 /// Fields go to and come from the compressor together, so many bytes at a time: most are of one byte.
 const FIELDS: usize = 64 << 10;
 
-/// What a file says of itself.
+/// What a file states about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub cluster_id: String,
@@ -53,11 +53,11 @@ pub struct Header {
     /// SHA-256 of the state, see [`state_hash`].
     pub state_hash: String,
     /// The managers then.
-    pub managers: Vec<Member>,
+    pub managers: Vec<SavedManager>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct SavedManager {
     pub id: String,
     pub name: String,
     pub address: String,
@@ -72,11 +72,12 @@ impl Header {
         program: &str,
     ) -> Result<Self, Error> {
         let cluster = state.cluster().ok_or(Error::NoCluster)?;
-        let member = |(id, manager): (&cluster_model::NodeId, &cluster_model::Manager)| Member {
-            id: id.to_string(),
-            name: manager.name.clone(),
-            address: manager.address.clone(),
-        };
+        let member =
+            |(id, manager): (&cluster_model::NodeId, &cluster_model::Manager)| SavedManager {
+                id: id.to_string(),
+                name: manager.name.clone(),
+                address: manager.address.clone(),
+            };
         Ok(Self {
             cluster_id: cluster.id.to_string(),
             cluster_name: cluster.name.clone(),

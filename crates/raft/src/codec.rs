@@ -75,18 +75,18 @@ pub(crate) fn set_of(bytes: &[u8]) -> u8 {
 /// A state into a stream, the oldest format that can hold it first.
 pub(crate) fn encode_state(state: &State, mut out: impl io::Write) -> io::Result<()> {
     out.write_all(&[state.format()])?;
-    let mut out = Telling { out, error: None };
+    let mut out = ErrorKeeper { out, error: None };
     let written = postcard::to_io(state, &mut out).map(drop);
     written.map_err(|error| out.error.unwrap_or_else(|| io::Error::other(error)))
 }
 
 /// Keeps why writing failed, of which postcard says only that its buffer is full.
-struct Telling<W> {
+struct ErrorKeeper<W> {
     out: W,
     error: Option<io::Error>,
 }
 
-impl<W: io::Write> io::Write for Telling<W> {
+impl<W: io::Write> io::Write for ErrorKeeper<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write(bytes).map_err(|error| {
             let kind = error.kind();

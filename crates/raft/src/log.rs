@@ -29,7 +29,7 @@ use tokio::sync::{Notify, watch};
 
 use cluster_model::mutants::{Mutant, is};
 
-use index::{Index, Place};
+use index::{EntryPlace, Index};
 use record::Record;
 pub(crate) use record::{Ballot, EntryKind, LogEntry, Position};
 pub use segment::Owner;
@@ -215,7 +215,7 @@ impl Log {
             let mut index = self.shared.index();
             entries
                 .into_iter()
-                .map(|entry| (index.push(entry.clone(), Place::Queued), entry))
+                .map(|entry| (index.push(entry.clone(), EntryPlace::Queued), entry))
                 .collect()
         };
         self.send(Op::Append { entries: queued, done })
@@ -275,7 +275,7 @@ impl Log {
         range: Range<u64>,
         limit: usize,
     ) -> Result<Vec<LogEntry>, StorageError> {
-        enum Found {
+        enum EntrySource {
             Cached(LogEntry),
             Stored(Segment, u64, usize),
         }
@@ -292,12 +292,12 @@ impl Log {
                 }
                 let (place, size, cached) = (slot.place, slot.size, slot.cached.clone());
                 match (cached, place) {
-                    (Some(entry), _) => found.push(Found::Cached(entry)),
-                    (None, Place::Written { segment, offset }) => {
+                    (Some(entry), _) => found.push(EntrySource::Cached(entry)),
+                    (None, EntryPlace::Written { segment, offset }) => {
                         let Some(segment) = index.segments.get(&segment) else { break };
-                        found.push(Found::Stored(segment.clone(), offset, size));
+                        found.push(EntrySource::Stored(segment.clone(), offset, size));
                     }
-                    (None, Place::Queued) => break,
+                    (None, EntryPlace::Queued) => break,
                 }
             }
             found
@@ -305,8 +305,8 @@ impl Log {
         found
             .into_iter()
             .map(|found| match found {
-                Found::Cached(entry) => Ok(entry),
-                Found::Stored(segment, offset, size) => segment.read_entry(offset, size),
+                EntrySource::Cached(entry) => Ok(entry),
+                EntrySource::Stored(segment, offset, size) => segment.read_entry(offset, size),
             })
             .collect()
     }

@@ -27,7 +27,7 @@ use tonic::transport::Channel;
 use super::candidacy::Candidacy;
 use super::codec;
 use super::peers::{Lane, Peers};
-use super::recall::{Held, Recall};
+use super::recall::{LogPosition, Recall};
 use super::snapshot::SnapshotFile;
 use super::standstill::standstill;
 use super::types::{Node, Snapshot, StreamAppendResult, Types, Vote};
@@ -144,7 +144,7 @@ impl Peer {
         let answer: VoteResponse<Types> = codec::decode(&answer.body).map_err(broken)?;
         if answer.vote_granted && !pre_vote {
             let term = answer.vote.leader_id.term;
-            self.recall.hear(self.to, Held { term, ..Held::default() });
+            self.recall.hear(self.to, LogPosition { term, ..LogPosition::default() });
         }
         Ok(answer)
     }

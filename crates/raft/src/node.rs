@@ -373,7 +373,7 @@ impl RaftNode {
 
     /// Starts writing a snapshot now; older parts of the log go after it.
     pub async fn write_snapshot(&self) {
-        // Refused only by consensus that has ended, which is told elsewhere.
+        // Refused only when consensus has ended, which is reported elsewhere.
         let _ = self.raft().trigger().snapshot().await;
     }
 
@@ -393,7 +393,7 @@ impl RaftNode {
         self.stop().await;
     }
 
-    /// Stops all threads without telling consensus first.
+    /// Stops all threads without notifying consensus first.
     pub(crate) async fn stop(&self) {
         let running = lock(&self.inner.running).take();
         let Some(Running { threads, thread, _lock: lock }) = running else { return };
@@ -451,12 +451,8 @@ impl RaftNode {
         self.inner.config.timing
     }
 
-    /// The connection for what managers tell and ask each other beside consensus. It is kept: a new one
-    /// would have to wait its turn among thousands of workers that come back.
-    ///
-    /// # Errors
-    ///
-    /// The connector refuses the address.
+    /// The connection for calls between managers other than consensus. It is kept open: a new one would have to wait
+    /// among thousands of workers that reconnect.
     pub fn channel_beside(&self, address: &str) -> Result<Channel, ConnectorError> {
         self.peers().channel(address, Lane::Beside)
     }

@@ -28,9 +28,9 @@ pub struct ReadError {
 }
 
 /// An index that is safe to read at.
-type Answer = Result<u64, ReadError>;
+type ReadResult = Result<u64, ReadError>;
 /// Somebody who waits for one.
-pub(super) type Reader = oneshot::Sender<Answer>;
+pub(super) type Reader = oneshot::Sender<ReadResult>;
 
 /// Readers that may wait; more wait for room.
 pub(super) const READERS_MAX: usize = 1024;
@@ -46,7 +46,7 @@ pub(super) async fn ask_for_all<A>(
     patience: Duration,
     ask: impl Fn() -> A,
 ) where
-    A: Future<Output = Answer> + Send + 'static,
+    A: Future<Output = ReadResult> + Send + 'static,
 {
     let mut waiting = Vec::new();
     while readers.recv_many(&mut waiting, READERS_MAX).await > 0 {
@@ -78,7 +78,7 @@ impl RaftNode {
         Ok(self.view())
     }
 
-    pub(super) async fn ask_leader(&self) -> Answer {
+    pub(super) async fn ask_leader(&self) -> ReadResult {
         let asked = self
             .with_leader(self.timing().majority, |leader| async move {
                 match leader {
@@ -185,7 +185,7 @@ mod tests {
         }
     }
 
-    async fn read(readers: &mpsc::Sender<Reader>) -> oneshot::Receiver<Answer> {
+    async fn read(readers: &mpsc::Sender<Reader>) -> oneshot::Receiver<ReadResult> {
         let (reader, answer) = oneshot::channel();
         readers.send(reader).await.expect("they are asked for");
         answer

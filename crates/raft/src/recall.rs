@@ -48,34 +48,34 @@ const ANSWER: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// What a manager was heard to hold. A greater one includes a smaller: within a term, a log loses nothing
+/// How far a manager's log was seen to reach. A greater one includes a smaller: within a term, a log loses nothing
 /// that it acknowledged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Held {
-    /// The term of whom it answered.
+pub(crate) struct LogPosition {
+    /// The term of the manager that it responded to.
     pub(crate) term: u64,
     /// Term and index of the last entry that it acknowledged to the leader of that term.
     pub(crate) last_term: u64,
     pub(crate) last_index: u64,
 }
 
-impl From<pb::Held> for Held {
+impl From<pb::Held> for LogPosition {
     fn from(held: pb::Held) -> Self {
         Self { term: held.term, last_term: held.last_term, last_index: held.last_index }
     }
 }
 
-impl From<Held> for pb::Held {
-    fn from(held: Held) -> Self {
+impl From<LogPosition> for pb::Held {
+    fn from(held: LogPosition) -> Self {
         Self { term: held.term, last_term: held.last_term, last_index: held.last_index }
     }
 }
 
-type Heard = BTreeMap<u64, Held>;
+type Positions = BTreeMap<u64, LogPosition>;
 
 /// Where a manager stands after its start.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Standing {
+enum RecallState {
     /// It asks the others.
     Asking,
     TakesPart,
@@ -91,10 +91,10 @@ struct Shared {
     id: u64,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    heard: Mutex<Heard>,
+    heard: Mutex<Positions>,
     /// What the file holds of it.
-    kept: Mutex<Heard>,
-    standing: watch::Sender<Standing>,
+    kept: Mutex<Positions>,
+    standing: watch::Sender<RecallState>,
     /// Another manager has answered, or spoken by itself.
     contact: watch::Sender<bool>,
 }
@@ -122,10 +122,10 @@ impl Recall {
                 }
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "what was heard of other managers is lost");
-                    Heard::new()
+                    Positions::new()
                 }
             },
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Heard::new(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Positions::new(),
             Err(error) => return Err(StorageError::io("read", &path)(error)),
         };
         Ok(Self(Arc::new(Shared {
@@ -134,22 +134,22 @@ impl Recall {
             dir,
             heard: Mutex::new(heard.clone()),
             kept: Mutex::new(heard),
-            standing: watch::Sender::new(Standing::Asking),
+            standing: watch::Sender::new(RecallState::Asking),
             contact: watch::Sender::new(false),
         })))
     }
 
-    fn heard(&self) -> MutexGuard<'_, Heard> {
+    fn heard(&self) -> MutexGuard<'_, Positions> {
         lock(&self.0.heard)
     }
 
-    /// What a manager was heard to hold.
-    pub(crate) fn of(&self, id: u64) -> Option<Held> {
+    /// How far a manager's log was seen to reach.
+    pub(crate) fn of(&self, id: u64) -> Option<LogPosition> {
         self.heard().get(&id).copied()
     }
 
     /// A manager holds this, or voted in this term.
-    pub(crate) fn hear(&self, id: u64, held: Held) {
+    pub(crate) fn hear(&self, id: u64, held: LogPosition) {
         let mut heard = self.heard();
         let known = heard.entry(id).or_default();
         *known = held.max(*known);
@@ -168,20 +168,20 @@ impl Recall {
     /// Whether this manager may vote, lead and acknowledge. Who asks is in contact with it.
     pub(crate) fn takes_part(&self) -> bool {
         self.0.contact.send_replace(true);
-        *self.0.standing.borrow() == Standing::TakesPart
+        *self.0.standing.borrow() == RecallState::TakesPart
     }
 
     /// The leader has heard this manager hold something, and nothing of it is left.
-    pub(super) fn lost_all(&self, heard: Held) {
-        let reason = complaint(Held::default(), heard);
-        self.0.standing.send_replace(Standing::WentBack(reason));
+    pub(super) fn lost_all(&self, heard: LogPosition) {
+        let reason = complaint(LogPosition::default(), heard);
+        self.0.standing.send_replace(RecallState::WentBack(reason));
     }
 
     /// Waits until this manager knows that its log went back; why, for people.
     async fn went_back(&self) -> String {
         let mut standing = self.0.standing.subscribe();
         loop {
-            if let Standing::WentBack(reason) = &*standing.borrow_and_update() {
+            if let RecallState::WentBack(reason) = &*standing.borrow_and_update() {
                 return reason.clone();
             }
             if standing.changed().await.is_err() {
@@ -226,7 +226,7 @@ pub(super) async fn listen(raft: Raft, recall: Recall) {
             for (id, matched) in now.replication.iter().flatten() {
                 if let Some(last) = matched {
                     let (last_term, last_index) = (last.leader_id.term, last.index);
-                    recall.hear(*id, Held { term: now.current_term, last_term, last_index });
+                    recall.hear(*id, LogPosition { term: now.current_term, last_term, last_index });
                 }
             }
         }
@@ -244,11 +244,11 @@ pub(super) async fn listen(raft: Raft, recall: Recall) {
 }
 
 /// What this manager holds, before it takes part.
-fn own(log: &Log, snapshots: &SnapshotStore) -> Held {
+fn own(log: &Log, snapshots: &SnapshotStore) -> LogPosition {
     let snapshot = snapshots.current().and_then(|(meta, _)| meta.last_log_id.map(types::position));
     let last = log.bounds().1.max(snapshot).unwrap_or(Position { term: 0, index: 0 });
     let term = log.vote().map_or(0, |vote| vote.term);
-    Held { term, last_term: last.term, last_index: last.index }
+    LogPosition { term, last_term: last.term, last_index: last.index }
 }
 
 /// Lets this manager vote, lead and acknowledge once nobody who answers has heard it hold more than it does.
@@ -274,7 +274,7 @@ pub(super) async fn take_part(
         tokio::select! {
             answer = asking.next() => match answer {
                 Some(Some(heard)) if heard > own && !is(Mutant::WentBackUnnoticed) => {
-                    standing.send_replace(Standing::WentBack(complaint(own, heard)));
+                    standing.send_replace(RecallState::WentBack(complaint(own, heard)));
                     return;
                 }
                 Some(_) => { contact.send_replace(true); }
@@ -283,7 +283,7 @@ pub(super) async fn take_part(
             () = &mut late => break,
         }
     }
-    standing.send_replace(Standing::TakesPart);
+    standing.send_replace(RecallState::TakesPart);
     raft.runtime_config().elect(true);
 }
 
@@ -300,13 +300,13 @@ pub(super) async fn other_voters(raft: &Raft, id: u64) -> Vec<(u64, String)> {
 }
 
 /// Asks a manager until it answers what it has heard of manager `id`.
-async fn ask(peers: &Peers, (to, address): (u64, String), id: u64) -> Option<Held> {
+async fn ask(peers: &Peers, (to, address): (u64, String), id: u64) -> Option<LogPosition> {
     let mut pause = PAUSE;
     loop {
         if let Ok(mut client) = peers.client(&address, Lane::Urgent) {
             let asking = client.recall(pb::RecallRequest { to, id });
             match tokio::time::timeout(ANSWER, asking).await {
-                Ok(Ok(answer)) => return answer.into_inner().held.map(Held::from),
+                Ok(Ok(answer)) => return answer.into_inner().held.map(LogPosition::from),
                 // An older release, which remembers nothing.
                 Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => return None,
                 Ok(Err(_)) => {}
@@ -318,9 +318,9 @@ async fn ask(peers: &Peers, (to, address): (u64, String), id: u64) -> Option<Hel
     }
 }
 
-fn complaint(own: Held, heard: Held) -> String {
-    let say = |held: Held| {
-        let Held { term, last_term, last_index } = held;
+fn complaint(own: LogPosition, heard: LogPosition) -> String {
+    let say = |held: LogPosition| {
+        let LogPosition { term, last_term, last_index } = held;
         format!("entry {last_index} of term {last_term}, and has voted in term {term}")
     };
     format!(
@@ -345,8 +345,8 @@ mod tests {
     use super::*;
     use crate::disk::sim::{Loss, SimDisk};
 
-    fn held(term: u64, last_term: u64, last_index: u64) -> Held {
-        Held { term, last_term, last_index }
+    fn held(term: u64, last_term: u64, last_index: u64) -> LogPosition {
+        LogPosition { term, last_term, last_index }
     }
 
     fn open(disk: &SimDisk) -> Recall {

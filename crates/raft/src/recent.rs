@@ -16,10 +16,10 @@ use super::types::Response;
 const KEPT: usize = 4096;
 
 #[derive(Default)]
-pub(crate) struct Recent(Mutex<Kept>);
+pub(crate) struct Recent(Mutex<Window>);
 
 #[derive(Default)]
-struct Kept {
+struct Window {
     commands: VecDeque<Command>,
     /// Commands up to this index may be missing.
     complete_after: u64,
@@ -38,7 +38,7 @@ fn print(body: &[u8]) -> u64 {
 }
 
 impl Recent {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, Window> {
         lock(&self.0)
     }
 
@@ -56,7 +56,7 @@ impl Recent {
 
     /// The state jumped to an index without applying what led there.
     pub(crate) fn jump(&self, index: u64) {
-        *self.kept() = Kept { commands: VecDeque::new(), complete_after: index };
+        *self.kept() = Window { commands: VecDeque::new(), complete_after: index };
     }
 
     /// Index and answer of the first such command after index `since`; none if there was none, or

@@ -356,7 +356,7 @@ pub(super) fn networked_state() -> State {
     state
 }
 
-/// The state above, and what states of the first release do not have.
+/// The state above, and what states of 0.1.0 do not have.
 pub(super) fn newer_state() -> State {
     let mut state = state();
     for (index, command) in (100..).zip([create_with_options(), set_login()]) {

@@ -10,7 +10,7 @@ use super::segment::{Checkpoint, Segment};
 
 /// Where an entry is.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Place {
+pub(super) enum EntryPlace {
     /// With the writer.
     Queued,
     /// In a segment, at an offset.
@@ -22,7 +22,7 @@ pub(super) struct Slot {
     /// Tells this entry from one that replaced it at the same index.
     pub(super) serial: u64,
     pub(super) size: usize,
-    pub(super) place: Place,
+    pub(super) place: EntryPlace,
     pub(super) cached: Option<LogEntry>,
 }
 
@@ -55,7 +55,7 @@ impl Index {
         self.first + self.slots.len() as u64
     }
 
-    pub(super) fn push(&mut self, entry: LogEntry, place: Place) -> u64 {
+    pub(super) fn push(&mut self, entry: LogEntry, place: EntryPlace) -> u64 {
         if self.slots.is_empty() {
             self.first = entry.at.index;
             self.cached_from = self.first;
@@ -109,7 +109,7 @@ impl Index {
         if let Some(slot) = self.slot(index)
             && slot.serial == serial
         {
-            slot.place = Place::Written { segment, offset };
+            slot.place = EntryPlace::Written { segment, offset };
         }
     }
 
@@ -118,7 +118,7 @@ impl Index {
         while self.cached > limit {
             let at = self.cached_from;
             let Some(slot) = self.slot(at) else { return };
-            if let Place::Queued = slot.place {
+            if let EntryPlace::Queued = slot.place {
                 return;
             }
             let size = slot.size;
@@ -132,8 +132,8 @@ impl Index {
     /// Number of the oldest segment that still holds a live entry.
     pub(super) fn oldest_needed(&self) -> Option<u64> {
         match self.slots.front()?.place {
-            Place::Written { segment, .. } => Some(segment),
-            Place::Queued => None,
+            EntryPlace::Written { segment, .. } => Some(segment),
+            EntryPlace::Queued => None,
         }
     }
 
@@ -143,7 +143,7 @@ impl Index {
                 let purged = self.checkpoint.purged.is_some_and(|at| entry.at.index <= at.index);
                 if !purged {
                     self.truncate(entry.at.index);
-                    self.push(entry, Place::Written { segment, offset });
+                    self.push(entry, EntryPlace::Written { segment, offset });
                 }
             }
             Record::Vote(vote) => self.checkpoint.vote = Some(vote),

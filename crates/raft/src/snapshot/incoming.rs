@@ -80,7 +80,7 @@ impl Incoming {
     }
 }
 
-/// Takes a header or a block from the front of `bytes`, if it is whole; answers how much was taken.
+/// Takes a header or a block from the front of `bytes`, if it is whole; returns how much was taken.
 fn step(
     store: &SnapshotStore,
     file: &mut SnapshotFile,

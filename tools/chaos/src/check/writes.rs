@@ -41,11 +41,11 @@ struct Life<'a> {
     updates: Vec<&'a Op>,
     removals: Vec<&'a Op>,
     /// What was seen, from when on the viewer must have known it, and until when it was fresh.
-    views: Vec<View<'a>>,
+    views: Vec<Observation<'a>>,
 }
 
 #[derive(Clone, Copy)]
-struct View<'a> {
+struct Observation<'a> {
     /// When it was asked for; none for a watch, which promises no freshness.
     asked: Option<Micros>,
     at: Micros,
@@ -79,13 +79,15 @@ fn marks(history: &History) -> HashMap<Mark, &Op> {
     history.ops.iter().filter_map(|op| Some((mark_of(op)?, op))).collect()
 }
 
-fn all_views(history: &History) -> impl Iterator<Item = View<'_>> {
+fn all_views(history: &History) -> impl Iterator<Item = Observation<'_>> {
     let read = history.ops.iter().filter_map(|op| match &op.outcome {
-        Outcome::Found(seen) => Some(View { asked: Some(op.invoked), at: op.returned, seen }),
+        Outcome::Found(seen) => {
+            Some(Observation { asked: Some(op.invoked), at: op.returned, seen })
+        }
         _ => None,
     });
     let watched = history.sightings.iter();
-    read.chain(watched.map(|Sighting { at, seen }| View { asked: None, at: *at, seen }))
+    read.chain(watched.map(|Sighting { at, seen }| Observation { asked: None, at: *at, seen }))
 }
 
 fn lives<'a>(
@@ -159,7 +161,7 @@ fn lives<'a>(
 }
 
 /// Whether a view and the write it shows fit together.
-fn ghost(op: &Op, view: View<'_>, objections: &mut Vec<Objection>) {
+fn ghost(op: &Op, view: Observation<'_>, objections: &mut Vec<Objection>) {
     let seen = view.seen;
     let problem = match (&op.call, &op.outcome) {
         (_, Outcome::Refused(_)) => Some("shows a write that was refused"),
@@ -382,7 +384,7 @@ fn names(history: &History, lives: &BTreeMap<&str, Life<'_>>, objections: &mut V
     }
 }
 
-impl std::fmt::Debug for View<'_> {
+impl std::fmt::Debug for Observation<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?} asked {:?} at {}", self.seen, self.asked, self.at)
     }

@@ -5,7 +5,7 @@ use std::io::BufReader;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
-use cluster_archive::{Member, state_hash};
+use cluster_archive::{SavedManager, state_hash};
 use cluster_daemon::date_ms;
 use cluster_identity::{Identity, Role, UnlockKey};
 use cluster_model::{ClusterId, Manager, NodeId, State};
@@ -30,7 +30,7 @@ pub struct Source {
     pub index: u64,
     pub term: u64,
     pub kind: Kind,
-    pub dropped: Vec<Member>,
+    pub dropped: Vec<SavedManager>,
     pub node_id: NodeId,
     pub manager: Manager,
     pub begins: Beginning,
@@ -41,7 +41,7 @@ pub struct Source {
 pub enum Kind {
     /// The manager whose folder it is, what it knew to be committed, and its snapshot.
     Data {
-        was: Member,
+        was: SavedManager,
         committed: u64,
         snapshot: u64,
     },
@@ -78,7 +78,7 @@ pub fn from_data(cli: &Recover) -> anyhow::Result<Source> {
     })?;
     let known = cluster.managers.get(&own);
     let listed = contents.members.iter().find(|member| member.id == own);
-    let was = Member {
+    let was = SavedManager {
         id: own.to_string(),
         name: known.map(|known| known.name.clone()).unwrap_or_default(),
         address: known
@@ -90,7 +90,7 @@ pub fn from_data(cli: &Recover) -> anyhow::Result<Source> {
     for member in contents.members.iter().filter(|member| member.id != own) {
         if !dropped.iter().any(|known| known.id == member.id.to_string()) {
             let (id, address) = (member.id.to_string(), member.address.clone());
-            dropped.push(Member { name: id.clone(), id, address });
+            dropped.push(SavedManager { name: id.clone(), id, address });
         }
     }
     let name = cli.name.clone().unwrap_or_else(|| was.name.clone());
@@ -142,10 +142,10 @@ fn beginning(index: u64, term: u64, date_ms: u64) -> Beginning {
     Beginning { index: index.saturating_add(ahead), term: term.saturating_add(ahead) }
 }
 
-fn members(state: &State, without: Option<NodeId>) -> Vec<Member> {
+fn members(state: &State, without: Option<NodeId>) -> Vec<SavedManager> {
     let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
     let others = managers.filter(|(id, _)| Some(**id) != without);
-    let member = |(id, manager): (&NodeId, &Manager)| Member {
+    let member = |(id, manager): (&NodeId, &Manager)| SavedManager {
         id: id.to_string(),
         name: manager.name.clone(),
         address: manager.address.clone(),
@@ -158,7 +158,7 @@ fn finish(
     cluster_id: ClusterId,
     (newest_term, term, index): (u64, u64, u64),
     kind: Kind,
-    dropped: Vec<Member>,
+    dropped: Vec<SavedManager>,
     name: String,
     address: String,
 ) -> anyhow::Result<Source> {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use cluster_archive::{Header, Member};
+use cluster_archive::{Header, SavedManager};
 use cluster_client::Error;
 use cluster_identity::CaDigest;
 use cluster_model::{Cluster, State};
@@ -54,7 +54,7 @@ pub struct MemberView {
 
 impl SnapshotView {
     pub fn of(file: &std::path::Path, header: Header, state: Option<&State>) -> Self {
-        let member = |Member { id, name, address }| MemberView { id, name, address };
+        let member = |SavedManager { id, name, address }| MemberView { id, name, address };
         Self {
             file: file.display().to_string(),
             bytes: std::fs::metadata(file).map_or(0, |found| found.len()),
