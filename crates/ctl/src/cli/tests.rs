@@ -1,7 +1,6 @@
-//! Every `--help` as it was when somebody last looked: `UPDATE=1 cargo test -p cluster-ctl help`
-//! writes the pages anew, and the difference is read in review.
+//! The help pages whose wording matters most are recorded: `UPDATE=1 cargo test -p cluster-ctl help` writes them anew,
+//! and the difference is read in review. docs/commands.md shows changes of the others.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
@@ -10,51 +9,36 @@ use clap::CommandFactory;
 use super::Cli;
 
 const WIDTH: usize = 100;
+const RECORDED: [&str; 4] = [
+    "clusterctl",
+    "clusterctl service create",
+    "clusterctl service update",
+    "clusterctl stack deploy",
+];
 
 fn folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/help")
 }
 
-/// All commands, as the words that call them.
-fn paths(command: &clap::Command, before: &[String], all: &mut Vec<Vec<String>>) {
-    for sub in command.get_subcommands() {
-        let path: Vec<String> = before.iter().cloned().chain([sub.get_name().to_owned()]).collect();
-        paths(sub, &path, all);
-        all.push(path);
-    }
-}
-
-fn help(path: &[String]) -> String {
-    let words = std::iter::once("clusterctl").chain(path.iter().map(String::as_str));
+fn help(command: &str) -> String {
     let error = Cli::command()
         .term_width(WIDTH)
-        .try_get_matches_from(words.chain(["--help"]))
+        .try_get_matches_from(command.split(' ').chain(["--help"]))
         .expect_err("help is not a match");
     error.to_string()
 }
 
 #[test]
 fn help_pages_are_as_recorded() {
-    let mut all = vec![Vec::new()];
-    paths(&Cli::command(), &[], &mut all);
-    let update = std::env::var_os("UPDATE").is_some();
-    let mut names = BTreeSet::new();
-    for path in all {
-        let name =
-            format!("{}.txt", [&["clusterctl".to_owned()], path.as_slice()].concat().join("-"));
-        let (file, page) = (folder().join(&name), help(&path));
-        names.insert(name);
-        if update {
-            fs::create_dir_all(folder()).unwrap();
+    for command in RECORDED {
+        let (file, page) = (folder().join(command.replace(' ', "-") + ".txt"), help(command));
+        if std::env::var_os("UPDATE").is_some() {
             fs::write(&file, &page).unwrap();
         }
         let recorded = fs::read_to_string(&file).unwrap_or_default();
         assert_eq!(page, recorded, "{} differs; UPDATE=1 records it", file.display());
     }
-    for entry in fs::read_dir(folder()).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        assert!(names.contains(&name), "{name} describes no command");
-    }
+    assert_eq!(fs::read_dir(folder()).unwrap().count(), RECORDED.len(), "a page is not checked");
 }
 
 #[test]
