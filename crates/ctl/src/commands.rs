@@ -47,10 +47,10 @@ pub enum Command {
     /// Manage volumes: data that outlives the tasks that use it
     #[command(subcommand)]
     Volume(volume::Verb),
-    /// Manage secrets: files that only the tasks of services get to see
+    /// Manage secrets: files that only the tasks of services can read
     #[command(subcommand)]
     Secret(secrets::SecretVerb),
-    /// Manage configs: files that services get
+    /// Manage configs: files that are mounted into tasks
     #[command(subcommand)]
     Config(secrets::ConfigVerb),
     /// Manage registry logins

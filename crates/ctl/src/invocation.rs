@@ -28,7 +28,7 @@ pub struct Global {
     #[arg(long, global = true, value_name = "PATH")]
     pub context_file: Option<PathBuf>,
 
-    /// How long to look for a manager, and how long to wait for each answer
+    /// How long to look for a manager, and how long to wait for each response
     #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     pub timeout: Duration,
 }

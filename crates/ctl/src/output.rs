@@ -41,7 +41,7 @@ pub struct Show {
     #[arg(long, short)]
     pub quiet: bool,
 
-    /// Read from any manager without asking the leader; the answer may be slightly out of date
+    /// Read from any manager without asking the leader; the result may be slightly out of date
     #[arg(long)]
     pub stale: bool,
 }

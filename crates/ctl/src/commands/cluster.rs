@@ -38,8 +38,8 @@ pub enum Verb {
     Ca(ca::Verb),
     /// Turn autolock on or off: locked managers need a key to start
     ///
-    /// With autolock on, a manager that starts serves no requests until it is given the unlock key.
-    /// Whoever steals its disk can read neither the state nor the keys.
+    /// With autolock on, a manager that starts serves no requests until it is given the unlock key. A stolen disk
+    /// reveals neither the state nor the keys.
     Autolock(autolock::Args),
     /// Print the key that a locked manager needs to start
     UnlockKey(unlock_key::Args),

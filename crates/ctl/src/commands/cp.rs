@@ -46,7 +46,7 @@ pub struct Args {
     #[arg(long, short = 'L')]
     follow_link: bool,
 
-    /// Do not say what was left out, such as sockets
+    /// Do not report what was left out, such as sockets
     #[arg(long, short)]
     quiet: bool,
 }

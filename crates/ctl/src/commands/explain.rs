@@ -27,7 +27,7 @@ pub struct Args {
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
     output: Format,
 
-    /// Read from any manager without asking the leader; the answer may be slightly out of date
+    /// Read from any manager without asking the leader; the result may be slightly out of date
     #[arg(long)]
     stale: bool,
 }

@@ -20,7 +20,7 @@ pub enum Verb {
     Ls(ls::Args),
     /// Remove images from the workers
     Rm(rm::Args),
-    /// Remove images that services left behind; those with a tag stay
+    /// Remove unused images that have no tag
     Prune(rm::PruneArgs),
 }
 

@@ -28,7 +28,7 @@ pub enum Verb {
     Update(UpdateArgs),
     /// Remove networks that no service uses
     Rm(RmArgs),
-    /// Try the way from a task to a name, and say what is wrong with it
+    /// Test whether a task can reach a name, and report what prevents it
     Check(check::Args),
 }
 

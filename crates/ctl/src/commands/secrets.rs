@@ -25,7 +25,7 @@ use crate::text::moment;
 
 #[derive(Debug, Subcommand)]
 pub enum SecretVerb {
-    /// Store a file, or what comes on standard input, under a name
+    /// Store a file or standard input under a name
     Create(CreateArgs),
     #[command(flatten)]
     Stored(Verb),
@@ -34,19 +34,19 @@ pub enum SecretVerb {
 /// What secrets and configs have in common, once they are stored.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// List what is stored, without contents
+    /// List names and versions, without contents
     Ls(LsArgs),
     /// Show versions, and the services that use them
     Inspect(InspectArgs),
     /// Store a new version, and update the services that use it
     Update(UpdateArgs),
-    /// Remove what no service uses
+    /// Remove entries or versions that no service uses
     Rm(RmArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ConfigVerb {
-    /// Store a file, or what comes on standard input, under a name
+    /// Store a file or standard input under a name
     Create(CreateConfigArgs),
     #[command(flatten)]
     Stored(Verb),
@@ -109,8 +109,8 @@ pub struct UpdateArgs {
     #[arg(default_value = "-")]
     file: PathBuf,
 
-    /// Leave the services at the version that they have; `service update --secret-add` or `--config-add` gives them
-    /// the new one
+    /// Leave the services at their current version; `service update --secret-add` or `--config-add` gives them the new
+    /// one
     #[arg(long, conflicts_with = "dry_run")]
     no_roll: bool,
 
@@ -127,7 +127,7 @@ pub struct RmArgs {
     #[arg(required = true, value_name = "NAME[@VERSION]")]
     names: Vec<String>,
 
-    /// Destroy a version although services could be rolled back to it: that is refused from then on
+    /// Destroy a version even if a service could be rolled back to it; such a rollback is then refused
     #[arg(long, short)]
     force: bool,
 }

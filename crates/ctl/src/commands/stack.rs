@@ -22,11 +22,11 @@ use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Make the cluster run what a Compose file says, and wait until it does
+    /// Deploy a Compose file, and wait until its services run
     Deploy(Box<deploy::Args>),
     /// Show what a deploy would change, key by key
     Diff(diff::Args),
-    /// Print the Compose file as it is understood
+    /// Print the merged and resolved Compose file
     Config(config::Args),
     /// List stacks
     Ls(show::LsArgs),

@@ -18,17 +18,17 @@ use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Create a volume; `--mount source=NAME,target=…` creates what is missing, too
+    /// Create a volume; `--mount source=NAME,target=…` also creates a missing one
     Create(create::Args),
     /// List volumes, and where their data is
     Ls(show::LsArgs),
     /// Show volumes, their data and the services that use them
     Inspect(show::InspectArgs),
-    /// Change the labels of a volume, or give it more room
+    /// Change the labels of a volume, or increase its size
     Update(UpdateArgs),
     /// Move data to another node
     Move(moving::Args),
-    /// Give data up: the next task begins anew
+    /// Discard data: the next task starts with an empty part
     Reset(ResetArgs),
     /// Remove volumes that no service uses, with their data
     Rm(RmArgs),
@@ -43,7 +43,7 @@ pub struct UpdateArgs {
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label_add: Vec<Label>,
 
-    /// More room for each part of a volume that has a size; its tasks go on
+    /// New, larger size of each part of a volume that has a size; its tasks keep running
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     size: Option<u64>,
 
@@ -54,7 +54,7 @@ pub struct UpdateArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct ResetArgs {
-    /// Such as db/1; the volume's name alone where it has one part
+    /// Such as db/1; the volume's name alone if it has one part
     #[arg(required = true, value_name = "VOLUME[/PART]")]
     parts: Vec<String>,
 }

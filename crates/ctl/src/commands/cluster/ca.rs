@@ -14,12 +14,12 @@ pub enum Verb {
     Info(info::Args),
     /// Replace the CA and every node's certificate; tasks keep running
     ///
-    /// The new CA signs all certificates from now on. Nodes trust it at once, because the old CA
-    /// has signed it. When every node has a certificate from the new CA, the old CA is removed, and
-    /// join tokens and contexts that refer to it stop working. This command renews the context that
-    /// it uses, and names the users who have to run `clusterctl context renew` during the rotation,
-    /// mostly less than a minute. Who misses it needs a new context: `clusterctl context revoke NAME`,
-    /// then `context create NAME`. Import copies of admin.json again from a manager's folder.
+    /// The new CA signs all certificates from now on. Nodes trust it at once, because the old CA has signed it. When
+    /// every node has a certificate from the new CA, the old CA is removed, and join tokens and contexts that refer to
+    /// it stop working. This command renews the context that it uses, and names the users who have to run `clusterctl
+    /// context renew` during the rotation, which usually takes less than a minute. A user who misses it needs a new
+    /// context: `clusterctl context revoke NAME`, then `context create NAME`. Import copies of admin.json again from a
+    /// manager's folder.
     ///
     /// The rotation continues if this command is stopped; `clusterctl cluster ca info` shows its
     /// progress.

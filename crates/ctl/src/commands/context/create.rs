@@ -12,7 +12,7 @@ use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Name of the person or program, as lists and logs have it
+    /// Name of the person or program, as shown in lists and logs
     name: String,
 
     /// The file to write, readable by you only; `-` for standard output (default: NAME.json)

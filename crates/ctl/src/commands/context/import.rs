@@ -18,7 +18,7 @@ pub struct Args {
     #[arg(long)]
     name: Option<String>,
 
-    /// Look for managers here first; may be repeated. For a file that is older than they are
+    /// Look for managers here first; may be repeated. Use it if the addresses in the file are out of date
     #[arg(long, value_name = "IP:PORT")]
     manager: Vec<String>,
 

@@ -22,9 +22,9 @@ pub struct Args {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "What tasks and kept revisions of services need stays in any case.")]
+#[command(after_help = "Images that tasks or kept revisions of services need are never removed.")]
 pub struct PruneArgs {
-    /// Also images with a tag. Those that were loaded from archives may be in no registry
+    /// Also remove images with a tag; those that were loaded from archives may not exist in any registry
     #[arg(long, short)]
     all: bool,
 

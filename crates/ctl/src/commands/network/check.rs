@@ -12,16 +12,16 @@ use crate::output::Table;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Without PORT only the way counts, not whether somebody listens. Exit code 0: \
-                        all that the name leads to can be reached."
+    after_help = "Without PORT, only the route is tested, not whether a program listens. Exit code \
+                  0: every address of the name can be reached."
 )]
 pub struct Args {
-    /// Who asks: a task (web.2, or the beginning of its id), or a service, which stands for its first
-    /// running task
+    /// Where to test from: a task (web.2, or the beginning of its id), or a service, which stands for its first running
+    /// task
     #[arg(value_name = "TASK|SERVICE[.SLOT]")]
     from: String,
 
-    /// What its program connects to, such as db:5432
+    /// The name to connect to, such as db:5432
     #[arg(value_name = "NAME[:PORT]")]
     to: String,
 }

@@ -14,15 +14,15 @@ pub struct Args {
     #[arg(value_name = "NETWORK")]
     name: String,
 
-    /// Let tasks reach nothing but each other
+    /// Let tasks reach only each other
     #[arg(long)]
     internal: bool,
 
-    /// Where its addresses come from, such as 10.200.0.0/24; a further one is used when the first is full
-    /// (default: chosen by the cluster)
+    /// Range of its addresses, such as 10.200.0.0/24; if repeated, the next is used when the first is full (default:
+    /// chosen by the cluster)
     #[arg(long, value_name = "SUBNET")]
     subnet: Vec<String>,
-    /// Encrypt packets between nodes; without this, if all nodes can do it with their kernels
+    /// Encrypt packets between nodes; by default, only if the kernels of all nodes support it
     #[arg(
         long,
         value_name = "BOOL",

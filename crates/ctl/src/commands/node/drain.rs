@@ -25,11 +25,10 @@ const BLIND_MAX: Duration = Duration::from_secs(30);
 const WARNINGS_MAX: usize = 10;
 
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "The node gets no new tasks. Its own stop when they run elsewhere, a few at a time; \
-                        what no other node can take stays until --deadline or --force, and then waits for a node \
-                        without running. Ctrl-C detaches: the drain continues. `clusterctl node undrain NODE` ends it."
-)]
+#[command(after_help = "The node gets no new tasks. Its tasks stop a few at a time, once their \
+                  replacements run elsewhere. Tasks that no other node can take keep running until \
+                  --deadline or --force, and are pending from then on. Ctrl-C detaches: the drain \
+                  continues. `clusterctl node undrain NODE` ends it.")]
 pub struct Args {
     /// Name, id, or at least its first six characters
     node: String,

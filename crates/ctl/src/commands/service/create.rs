@@ -54,10 +54,9 @@ pub struct Args {
     #[arg(long, value_name = "MODE", ignore_case = true)]
     mode: Option<Mode>,
 
-    /// Publish a port of the service on every worker, or a range of ports; without PUBLISHED, the
-    /// managers choose. Long form: published=8080,target=80[,protocol=udp][,mode=host]
-    /// [,source=node|proxy-v1|proxy-v2]. mode=host: only on the task's own node. source: whom tasks take
-    /// for the client instead of the visitor
+    /// Publish a port of the service on every worker, or a range of ports; without PUBLISHED, the managers choose. Long
+    /// form: published=8080,target=80[,protocol=udp][,mode=host] [,source=node|proxy-v1|proxy-v2]. mode=host: only on
+    /// the task's own node. source: which client address tasks see, instead of the visitor's
     #[arg(
         long,
         short,

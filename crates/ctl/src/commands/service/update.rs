@@ -76,11 +76,11 @@ struct Content {
     #[arg(long, value_name = "ARGS", value_parser = words, allow_hyphen_values = true)]
     args: Option<Words>,
 
-    /// Store a new version of a config with this update: both or neither
+    /// Store a new version of a config in one atomic step with this update
     #[arg(long, value_name = "CONFIG=FILE", value_parser = data)]
     config_data: Vec<(String, PathBuf)>,
 
-    /// Store a new version of a secret with this update: both or neither
+    /// Store a new version of a secret in one atomic step with this update
     #[arg(long, value_name = "SECRET=FILE", value_parser = data)]
     secret_data: Vec<(String, PathBuf)>,
 

@@ -8,8 +8,9 @@ use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints one file with variables filled in, files put together and short forms written out, without \
-                  what profiles leave out. Asks no cluster; errors, notices and exit codes are those of `stack deploy`."
+    after_help = "Prints one merged file, with variables substituted and short forms expanded, \
+                  without the services of other profiles. Needs no cluster; errors, notices and \
+                  exit codes are those of `stack deploy`."
 )]
 pub struct Args {
     #[command(flatten)]
@@ -19,7 +20,7 @@ pub struct Args {
     #[arg(long)]
     build: bool,
 
-    /// Print nothing; only say what is wrong
+    /// Print only errors and notices
     #[arg(long, short)]
     quiet: bool,
 }

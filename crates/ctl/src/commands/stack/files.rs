@@ -26,8 +26,8 @@ pub struct Files {
     #[arg(value_name = "STACK")]
     stack: Option<String>,
 
-    /// Compose file, or `-` for standard input; of several, later ones change what earlier ones say (default:
-    /// $COMPOSE_FILE, or compose.yaml or docker-compose.yml in this folder)
+    /// Compose file, or `-` for standard input; if repeated, later files override earlier ones (default: $COMPOSE_FILE,
+    /// or compose.yaml or docker-compose.yml in this folder)
     #[arg(long = "compose-file", short = 'c', short_alias = 'f', value_name = "FILE")]
     files: Vec<PathBuf>,
 
@@ -35,7 +35,7 @@ pub struct Files {
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
 
-    /// Also the services with this profile; `*`: all
+    /// Include the services with this profile; `*`: all
     #[arg(long, value_name = "PROFILE")]
     profile: Vec<String>,
 }

@@ -46,7 +46,7 @@ pub struct InspectArgs {
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
     output: Format,
 
-    /// Read from any manager without asking the leader; the answer may be slightly out of date
+    /// Read from any manager without asking the leader; the result may be slightly out of date
     #[arg(long)]
     stale: bool,
 }

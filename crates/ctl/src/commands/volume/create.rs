@@ -18,22 +18,21 @@ pub struct Args {
     #[arg(value_name = "VOLUME")]
     name: String,
 
-    /// What has data of its own. slot: each slot of one service; node: each node, where it stays; all: one part for
-    /// all tasks, which run where it is (default: slot, and other services that name the volume share its data)
+    /// How the data is divided. slot: each slot of one service; node: each node, where it stays; all: one part for all
+    /// tasks, which run where it is (default: slot, and other services that name the volume share its data)
     #[arg(long, value_name = "PER", value_parser = PER)]
     per: Option<String>,
 
-    /// Bring in data that is there already, such as a Docker volume: a node, and a folder there. Stop what writes it
-    /// first
+    /// Import existing data, such as a Docker volume, from a folder of a node. Stop the programs that write it first
     #[arg(long, value_name = "NODE:PATH")]
     from: Option<String>,
 
-    /// Option of what is mounted from elsewhere, as for Docker's local driver: type=nfs, o=addr=10.0.0.9,rw,
-    /// device=:/export/data
+    /// Option of a volume that is mounted from a server or device, as for Docker's local driver: type=nfs,
+    /// o=addr=10.0.0.9,rw, device=:/export/data
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = option)]
     opt: Vec<(String, String)>,
 
-    /// Room for each part, taken at once and never exceeded (default: what the node's disk has)
+    /// Size of each part, reserved at once and never exceeded (default: limited only by the node's disk)
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     size: Option<u64>,
 

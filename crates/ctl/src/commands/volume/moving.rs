@@ -15,11 +15,12 @@ const ABSENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The task goes on while its data is copied. Then it stops, the last changes follow, and it \
-                        starts on the other node. If anything fails, it starts again where it was."
+    after_help = "The task keeps running while its data is copied. Then it stops, the last changes \
+                  follow, and it starts on the other node. If anything fails, it starts again \
+                  where it was."
 )]
 pub struct Args {
-    /// Such as db/1; the volume's name alone where it has one part
+    /// Such as db/1; the volume's name alone if it has one part
     #[arg(value_name = "VOLUME[/PART]")]
     part: String,
 
@@ -27,7 +28,7 @@ pub struct Args {
     #[arg(required_unless_present = "cancel", conflicts_with = "cancel")]
     node: Option<String>,
 
-    /// Leave the data where it is, although it is on its way
+    /// Cancel a move that is in progress, and leave the data where it is
     #[arg(long)]
     cancel: bool,
 

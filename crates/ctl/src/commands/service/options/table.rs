@@ -258,7 +258,7 @@ pub const TABLE: &[Row] = &[
             flag: flag(
                 "endpoint-mode",
                 "MODE",
-                "What the service's name leads to: vip, one address for all tasks, or dnsrr, the \
+                "What the service's name resolves to: vip, one address for all tasks, or dnsrr, the \
                  tasks' own addresses (default: vip)",
             )
             .with(|arg| arg.value_parser(["vip", "dnsrr"]).ignore_case(true)),

@@ -210,7 +210,7 @@ pub struct Liveness {
     )]
     no_healthcheck: Option<bool>,
 
-    /// Let a task that fails it go on, and send it connections where no task of the service is healthy
+    /// Keep a task running that fails it, and send it connections if no task of the service is healthy
     #[arg(
         long,
         value_name = "BOOL",
