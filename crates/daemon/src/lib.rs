@@ -24,7 +24,7 @@ pub use backoff::Backoff;
 pub use blocking::{Background, blocking};
 pub use build::{BuildInfo, build_info};
 pub use chain::chain;
-pub use date::date_ms;
+pub use date::{date_ms, since_epoch};
 pub use lock::{DataDirLock, Error as LockError};
 pub use mutex::lock;
 pub use scope::{Failure, OnError, Outcome, Scope, Stuck};

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
@@ -19,6 +19,7 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::backoff::Backoff;
+use crate::lock;
 use crate::panics;
 
 /// A task that ran this long before it failed starts its back-off anew.
@@ -237,7 +238,7 @@ impl Scope {
         if tokio::time::timeout(deadline, self.inner.wait_empty()).await.is_ok() {
             return Ok(());
         }
-        let running = self.inner.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = lock(&self.inner.running);
         if running.is_empty() {
             return Ok(());
         }
@@ -250,7 +251,7 @@ impl Scope {
 
     /// Tasks that are running here and in child scopes, by kind.
     pub fn running(&self) -> Vec<&'static str> {
-        let running = self.inner.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = lock(&self.inner.running);
         running.values().map(|task| task.kind).collect()
     }
 
@@ -296,7 +297,7 @@ impl Inner {
     }
 
     fn with_running<T>(&self, act: impl FnOnce(&mut BTreeMap<u64, Running>) -> T) -> T {
-        act(&mut self.running.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut lock(&self.running))
     }
 
     async fn wait_empty(&self) {

@@ -6,7 +6,7 @@
 
 use std::io::Read;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::config::ConfigDocument;
 use crate::digest::Digest;
@@ -26,6 +26,7 @@ mod file;
 pub(crate) mod members;
 mod oci;
 
+use cluster_daemon::lock;
 use members::{Content, Members, Origin};
 
 /// Beyond this the disk is the limit, and each costs some memory.
@@ -174,7 +175,7 @@ fn unpack_missing(store: &Inner, found: &[Found], cancel: &Cancel) -> Result<Vec
     let work = || {
         let mut ready = Vec::new();
         loop {
-            let next = missing.lock().unwrap_or_else(PoisonError::into_inner).pop();
+            let next = lock(&missing).pop();
             let Some((content, diff_id)) = next else { return Ok(ready) };
             let layer = unpack::Layer {
                 packed: content.reader(),

@@ -9,9 +9,10 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
 
 use crate::digest::Digest;
@@ -251,7 +252,7 @@ impl KeyedLocks {
     pub(crate) async fn lock(&self, key: &Digest) -> OwnedMutexGuard<()> {
         let lock = {
             // Weak entries stay valid whatever panicked elsewhere.
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = lock(&self.0);
             match locks.get(key).and_then(Weak::upgrade) {
                 Some(lock) => lock,
                 None => {

@@ -29,8 +29,9 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use cluster_daemon::lock;
 use tokio::sync::watch;
 
 pub use config::{BridgeConfig, ConfigError, Notice};
@@ -210,16 +211,16 @@ impl Bridge {
     ) -> Result<HashMap<String, Attachment>, Error> {
         let ids = ids_in(&self.0.config.netns_dir).await?;
         for id in ids {
-            if !(live.contains(&id) && self.0.lock().attached.contains_key(&id)) {
+            if !(live.contains(&id) && lock(&self.0.state).attached.contains_key(&id)) {
                 self.detach(&id).await?;
             }
         }
         self.0.remove_loose_cables().await?;
-        Ok(self.0.lock().attached.clone())
+        Ok(lock(&self.0.state).attached.clone())
     }
 
     pub fn attachment(&self, id: &str) -> Option<Attachment> {
-        self.0.lock().attached.get(id).cloned()
+        lock(&self.0.state).attached.get(id).cloned()
     }
 
     /// The ports that programs in the container listen on; `None` when it has no network.
@@ -256,10 +257,6 @@ impl Bridge {
 }
 
 impl Inner {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes what is wrong now; what is news goes to the log.
     fn tell(&self, found: Vec<Notice>) {
         let bridge = &self.config.bridge_name;
@@ -281,7 +278,7 @@ impl Inner {
 
     async fn attach(&self, id: &str) -> Result<Attachment, Error> {
         let path = self.config.netns_dir.join(id);
-        let known = self.lock().attached.get(id).cloned();
+        let known = lock(&self.state).attached.get(id).cloned();
         if let Some(attachment) = known {
             let inside = netns::open(&path).await;
             if inside.map_err(at_attach(id, "checking its namespace"))?.is_some() {
@@ -290,17 +287,17 @@ impl Inner {
             tracing::warn!(id, "a container namespace was removed behind our back");
             self.detach(id).await?;
         }
-        let ip = self.lock().ipam.allocate();
+        let ip = lock(&self.state).ipam.allocate();
         let ip = ip.ok_or(Error::Exhausted(self.config.subnet))?;
         let attachment = self.config.attachment(id, ip);
         if let Err(error) = self.build(id, &attachment).await {
             if let Err(error) = self.remove(id).await {
                 tracing::warn!(id, %error, "an unfinished container network stays behind");
             }
-            self.lock().ipam.free(ip);
+            lock(&self.state).ipam.free(ip);
             return Err(error);
         }
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.attached.insert(id.to_owned(), attachment.clone());
         Ok(attachment)
     }
@@ -340,7 +337,7 @@ impl Inner {
 
     async fn detach(&self, id: &str) -> Result<(), Error> {
         self.remove(id).await?;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let Some(attachment) = state.attached.remove(id) {
             state.ipam.free(attachment.ip);
         }
@@ -365,7 +362,7 @@ impl Inner {
     async fn remove_loose_cables(&self) -> Result<(), Error> {
         let step = |step| at_bridge(&self.config.bridge_name, step);
         let wanted: HashSet<String> = {
-            let state = self.lock();
+            let state = lock(&self.state);
             let cables = state.attached.values().map(|a| a.host_device.clone());
             cables.collect()
         };

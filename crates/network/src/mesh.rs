@@ -39,8 +39,9 @@ mod tls;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use cluster_daemon::lock;
 use tokio_util::sync::DropGuard;
 
 pub use config::{Error, HostPortError, Limits, MeshConfig, MeshStatus, PortStatus, threads};
@@ -125,7 +126,7 @@ impl Mesh {
             (table.published(), table.nodes())
         };
         let closed: Vec<Listener> = {
-            let mut listeners = self.0.listeners();
+            let mut listeners = lock(&self.0.listeners);
             let all = std::mem::take(&mut *listeners).into_iter();
             let (kept, closed) = all.partition(|(port, _)| published.contains(port));
             *listeners = kept;
@@ -136,7 +137,7 @@ impl Mesh {
             listener.stop().await;
         }
         for port in published {
-            let mut listeners = self.0.listeners();
+            let mut listeners = lock(&self.0.listeners);
             listeners.entry(port).or_insert_with(|| Listener::start(core, port, Leads::Balanced));
         }
         core.pools.follow(core, &nodes);
@@ -163,7 +164,7 @@ impl Mesh {
         ports: &[HostPort],
         insist: bool,
     ) -> Result<(), HostPortError> {
-        if self.0.host().get(task_id).is_some_and(|open| open.ports == ports) {
+        if lock(&self.0.host).get(task_id).is_some_and(|open| open.ports == ports) {
             return Ok(());
         }
         let open = |port: &HostPort| {
@@ -183,7 +184,7 @@ impl Mesh {
             return Err(failed);
         }
         let opened = HostPorts { ports: ports.to_vec(), listeners: opened };
-        let before = self.0.host().insert(task_id.to_owned(), opened);
+        let before = lock(&self.0.host).insert(task_id.to_owned(), opened);
         for listener in before.into_iter().flat_map(|before| before.listeners) {
             listener.stop().await;
         }
@@ -192,7 +193,7 @@ impl Mesh {
 
     /// Closes them: nothing new comes when this returns. Open connections go on.
     pub async fn close_host(&self, task_id: &str) {
-        let open = self.0.host().remove(task_id);
+        let open = lock(&self.0.host).remove(task_id);
         for listener in open.into_iter().flat_map(|open| open.listeners) {
             listener.stop().await;
         }
@@ -249,7 +250,7 @@ impl Mesh {
 
     pub fn status(&self) -> MeshStatus {
         let errors: Vec<_> = {
-            let listeners = self.0.listeners();
+            let listeners = lock(&self.0.listeners);
             let each = listeners.iter();
             each.map(|(port, listener)| (*port, listener.error())).collect()
         };
@@ -268,15 +269,5 @@ impl Mesh {
 
     pub fn counters(&self) -> CountersSnapshot {
         self.0.core.counters.snapshot()
-    }
-}
-
-impl Running {
-    fn host(&self) -> MutexGuard<'_, HashMap<String, HostPorts>> {
-        self.host.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn listeners(&self) -> MutexGuard<'_, BTreeMap<Port, Listener>> {
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,7 +1,10 @@
-//! Output of containers: what callers ask and get, and the format of the files beside a container.
+//! Output of containers: what callers request and receive, and the format of the files beside a container.
 //!
 //! One line is `<RFC 3339 with nanoseconds, UTC> stdout|stderr F|P <text>`, as in Kubernetes' CRI;
 //! `P` marks a piece whose line goes on in the next one (or never ended).
+
+use std::io::Write as _;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
@@ -11,7 +14,7 @@ use crate::error::Result;
 /// Longest text of one record; longer lines are split into `P` records.
 pub const MAX_TEXT: usize = 16 << 10;
 
-/// Which lines to give.
+/// Which lines to return.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogQuery {
     /// Only the last so many lines, each with all its pieces; all when `None`.
@@ -95,60 +98,26 @@ pub(crate) fn encode_record(
     out.push(b'\n');
 }
 
-const SECONDS_PER_DAY: u64 = 86_400;
-const NANOS_PER_SECOND: u64 = 1_000_000_000;
-
 fn push_time(unix_nanos: u64, out: &mut Vec<u8>) {
-    use std::io::Write;
-    let (seconds, nanos) = (unix_nanos / NANOS_PER_SECOND, unix_nanos % NANOS_PER_SECOND);
-    let (year, month, day) = date_of(seconds / SECONDS_PER_DAY);
-    let rest = seconds % SECONDS_PER_DAY;
-    let (hour, minute, second) = (rest / 3600, rest / 60 % 60, rest % 60);
+    let time = UNIX_EPOCH + Duration::from_nanos(unix_nanos);
     // Writing to a Vec cannot fail.
-    let _ =
-        write!(out, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{nanos:09}Z");
+    let _ = write!(out, "{}", humantime::format_rfc3339_nanos(time));
 }
 
 fn parse_time(text: &str) -> Option<u64> {
-    let number = |from: usize, to: usize| text.get(from..to)?.parse::<u64>().ok();
-    if text.len() != 30 || !text.ends_with('Z') {
+    // The parser would also accept fewer digits, which we never write.
+    if text.len() != "1970-01-01T00:00:00.000000000Z".len() {
         return None;
     }
-    let days = days_to(number(0, 4)?, number(5, 7)?, number(8, 10)?)?;
-    let seconds =
-        days * SECONDS_PER_DAY + number(11, 13)? * 3600 + number(14, 16)? * 60 + number(17, 19)?;
-    seconds.checked_mul(NANOS_PER_SECOND)?.checked_add(number(20, 29)?)
-}
-
-/// Gregorian date of a day since the epoch (the usual era arithmetic, March-based years).
-fn date_of(days: u64) -> (u64, u64, u64) {
-    let shifted = days + 719_468;
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
-}
-
-/// Inverse of [`date_of`], for dates from 1970 on.
-fn days_to(year: u64, month: u64, day: u64) -> Option<u64> {
-    if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
-    let shifted_year = year.checked_sub(u64::from(month <= 2))?;
-    let (era, year_of_era) = (shifted_year / 400, shifted_year % 400);
-    let shifted_month = if month > 2 { month - 3 } else { month + 9 };
-    let day_of_year = (153 * shifted_month + 2) / 5 + day - 1;
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    (era * 146_097 + day_of_era).checked_sub(719_468)
+    let since = humantime::parse_rfc3339(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    u64::try_from(since.as_nanos()).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
     #[test]
     fn a_record_survives_the_round_trip() {
@@ -174,6 +143,12 @@ mod tests {
         let mut out = Vec::new();
         push_time(951_782_400 * NANOS_PER_SECOND + 5, &mut out);
         assert_eq!(out, b"2000-02-29T00:00:00.000000005Z");
+        // Whole seconds keep their nine digits, and the largest value is still a date.
+        for unix_nanos in [0, u64::MAX] {
+            out.clear();
+            push_time(unix_nanos, &mut out);
+            assert_eq!(parse_time(std::str::from_utf8(&out).unwrap()), Some(unix_nanos));
+        }
     }
 
     #[test]

@@ -67,16 +67,7 @@ pub fn boot_id() -> io::Result<String> {
     Ok(format!("{} {}", boot.trim(), namespace.display()))
 }
 
-/// Milliseconds since the epoch.
-pub fn unix_ms() -> u64 {
-    u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
-}
-
 /// Nanoseconds since the epoch.
 pub fn unix_nanos() -> u64 {
-    u64::try_from(since_epoch().as_nanos()).unwrap_or(u64::MAX)
-}
-
-fn since_epoch() -> std::time::Duration {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
+    u64::try_from(cluster_daemon::since_epoch().as_nanos()).unwrap_or(u64::MAX)
 }

@@ -11,9 +11,10 @@ pub use script::Script;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use cluster_daemon::{date_ms, lock};
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
@@ -25,7 +26,6 @@ use crate::logs::{LogLine, LogQuery, LogStream, OutputStream};
 use crate::observe::{
     Caps, Created, Event, EventStream, Exit, ExitSource, Observed, Started, State, Stats,
 };
-use crate::process::unix_ms;
 use crate::runtime::Runtime;
 use crate::signal::Signal;
 use crate::simulated::script::Plan;
@@ -139,7 +139,7 @@ impl Inner {
         signal: Option<u8>,
         oom: bool,
     ) -> bool {
-        let exit = Exit { code, signal, oom, at_unix_ms: unix_ms(), source: ExitSource::Observed };
+        let exit = Exit { code, signal, oom, at_unix_ms: date_ms(), source: ExitSource::Observed };
         container.life.send_if_modified(|life| {
             let alive = life.state.exit().is_none() && !life.removed;
             if alive {
@@ -180,10 +180,6 @@ impl Drop for Container {
 
 fn refused(id: &ContainerId, reason: &dyn std::fmt::Display) -> Error {
     Error::Refused { id: id.clone(), action: "create", reason: reason.to_string() }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[async_trait]
@@ -238,7 +234,7 @@ impl Runtime for SimulatedRuntime {
                     let container = Container {
                         spec: spec.clone(),
                         pid,
-                        created_unix_ms: unix_ms(),
+                        created_unix_ms: date_ms(),
                         life: watch::Sender::new(life),
                         timer: Mutex::default(),
                     };
@@ -262,7 +258,7 @@ impl Runtime for SimulatedRuntime {
         if container.life().state == State::Created && !script.start_time.is_zero() {
             tokio::time::sleep(script.start_time).await;
         }
-        let now = unix_ms();
+        let now = date_ms();
         let started = container.life.send_if_modified(|life| {
             let waits = life.state == State::Created;
             if waits {

@@ -7,7 +7,7 @@
 //! restart the supervisors tell everything anew from what the runtime and their records know.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use cluster_daemon::{date_ms, lock};
@@ -61,7 +61,7 @@ struct Entry {
 impl Outbox {
     /// Takes a report; one that would go back is dropped.
     pub fn put(&self, report: StatusReport, urgency: Urgency) {
-        let mut held = self.lock();
+        let mut held = lock(&self.held);
         let mut due = Instant::now();
         if urgency == Urgency::Passing {
             due += PASSING_DELAY;
@@ -84,12 +84,12 @@ impl Outbox {
 
     /// Forgets what was told of other tasks.
     pub fn keep_told(&self, is_assigned: impl Fn(TaskId) -> bool) {
-        self.lock().told.retain(|task, _| is_assigned(*task));
+        lock(&self.held).told.retain(|task, _| is_assigned(*task));
     }
 
     /// Everything that was told is to be told again.
     pub fn repeat(&self) {
-        let mut held = self.lock();
+        let mut held = lock(&self.held);
         let due = Instant::now();
         for (task, report) in std::mem::take(&mut held.told) {
             held.generation += 1;
@@ -103,11 +103,11 @@ impl Outbox {
 
     /// Nothing waits to be sent or acknowledged.
     pub fn is_empty(&self) -> bool {
-        self.lock().entries.is_empty()
+        lock(&self.held).entries.is_empty()
     }
 
     fn take_due(&self, now: Instant) -> Vec<(StatusReport, u64)> {
-        let mut held = self.lock();
+        let mut held = lock(&self.held);
         let due = held.entries.values_mut().filter(|entry| !entry.sent && entry.due <= now);
         let mut batch = Vec::new();
         for entry in due.take(BATCH_MAX) {
@@ -118,11 +118,7 @@ impl Outbox {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        self.lock().entries.values().filter(|entry| !entry.sent).map(|entry| entry.due).min()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Held> {
-        lock(&self.held)
+        lock(&self.held).entries.values().filter(|entry| !entry.sent).map(|entry| entry.due).min()
     }
 }
 
@@ -137,7 +133,7 @@ pub struct Reporting<'a> {
 impl<'a> Reporting<'a> {
     /// Everything that was not acknowledged is to be sent again.
     pub fn begin(outbox: &'a Outbox) -> Self {
-        for entry in outbox.lock().entries.values_mut() {
+        for entry in lock(&outbox.held).entries.values_mut() {
             entry.sent = false;
         }
         Self { outbox, sequence: 0, in_flight: VecDeque::new() }
@@ -163,7 +159,7 @@ impl<'a> Reporting<'a> {
 
     /// The manager has committed reports up to `sequence`.
     pub fn acknowledged(&mut self, sequence: u64) {
-        let mut held = self.outbox.lock();
+        let mut held = lock(&self.outbox.held);
         while let Some((number, _)) = self.in_flight.front() {
             if *number > sequence {
                 break;
@@ -187,7 +183,7 @@ impl<'a> Reporting<'a> {
         self.in_flight.push_back((self.sequence, ids));
         if is(Mutant::ForgottenReport) {
             for (report, _) in &batch {
-                self.outbox.lock().entries.remove(&report.task);
+                lock(&self.outbox.held).entries.remove(&report.task);
             }
         }
         pb::Report {

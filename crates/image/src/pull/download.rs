@@ -3,8 +3,10 @@
 use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use cluster_daemon::lock;
 
 use crate::digest::{Digest, Hasher};
 use crate::error::{Error, IoContext, Result};
@@ -138,7 +140,7 @@ impl Partial {
         let mut piece = std::mem::take(&mut self.piece);
         let (written, path) = (Arc::clone(&self.written), self.path.clone());
         self.piece = blocking("writing a download", move || {
-            let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut written = lock(&written);
             written.file.write_all(&piece).at("writing", &path)?;
             written.hasher.update(&piece);
             piece.clear();
@@ -149,7 +151,7 @@ impl Partial {
     }
 
     fn restart(&mut self) -> Result<()> {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = lock(&self.written);
         written.file.set_len(0).at("truncating", &self.path)?;
         written.file.rewind().at("truncating", &self.path)?;
         written.hasher = self.nothing.clone();
@@ -162,7 +164,7 @@ impl Partial {
     }
 
     fn verify(&self, descriptor: &Descriptor) -> Result<()> {
-        let written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = lock(&self.written);
         let actual = written.hasher.clone().digest();
         if actual == descriptor.digest {
             return Ok(());

@@ -6,8 +6,9 @@
 //! their own time-out, one after the other.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use cluster_daemon::lock;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
@@ -62,7 +63,7 @@ impl Drop for Flight {
 impl Flights {
     fn join(&self, key: Key, store: &Arc<Inner>, options: &RegistryOptions) -> Arc<Flight> {
         // Weak entries stay valid whatever panicked elsewhere.
-        let mut flights = self.under_way.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flights = lock(&self.under_way);
         let running = flights.get(&key).and_then(Weak::upgrade);
         // One that has landed tells an old outcome; a new caller wants a new one.
         if let Some(flight) = running.filter(|f| f.outcome.borrow().is_none()) {

@@ -4,8 +4,9 @@
 //! registries let everybody ask `/v2/` and still want a token for each repository.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex as Shared, PoisonError};
+use std::sync::{Arc, Mutex as Shared};
 
+use cluster_daemon::lock;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::{Client, RequestBuilder, Url};
 use serde::Deserialize;
@@ -38,7 +39,7 @@ impl Logins {
     }
 
     pub(super) fn at(&self, url: &Url) -> Arc<Login> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.known);
         let nobody = || Arc::new(Login::new(None, &self.registry, &self.repository, false));
         Arc::clone(known.entry(origin(url)).or_insert_with(nobody))
     }

@@ -3,8 +3,10 @@
 //! Tasks that are tried again, and services with many of them, would otherwise ask on.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use cluster_daemon::lock;
 
 use super::options::Auth;
 use super::refusal::Said;
@@ -28,7 +30,7 @@ struct Wish {
 
 impl Quiet {
     pub(super) fn begin(&self, key: &Key, said: &Said, time: Duration, now: Instant) {
-        let mut wishes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wishes = lock(&self.0);
         wishes.retain(|_, wish| wish.asked_at > now);
         let far = now + Duration::from_secs(365 * 24 * 3600);
         let until = now.checked_add(time).unwrap_or(far).min(far);
@@ -38,7 +40,7 @@ impl Quiet {
 
     /// What it said, and how long it still wants to be left alone.
     pub(super) fn wanted(&self, key: &Key, now: Instant) -> Option<(Said, Duration)> {
-        let wishes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let wishes = lock(&self.0);
         let wish = wishes.get(key).filter(|wish| wish.asked_at > now)?;
         Some((wish.said.clone(), wish.until - now))
     }

@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::io::Read;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
+
+use cluster_daemon::lock;
 
 use crate::digest::Digest;
 use crate::error::{IoContext, Result};
@@ -27,12 +29,12 @@ pub(crate) struct Unpacked(Mutex<HashMap<Digest, Weak<Ready>>>);
 
 impl Unpacked {
     pub(crate) fn get(&self, diff_id: &Digest) -> Option<Arc<Ready>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(diff_id)?.upgrade()
+        lock(&self.0).get(diff_id)?.upgrade()
     }
 
     fn insert(&self, layer: &Arc<Ready>) {
         // Weak entries stay valid whatever panicked elsewhere.
-        let mut layers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut layers = lock(&self.0);
         layers.retain(|_, layer| layer.strong_count() > 0);
         layers.insert(layer.diff_id.clone(), Arc::downgrade(layer));
     }

@@ -6,7 +6,9 @@
 //! looks.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use cluster_daemon::lock;
 
 use crate::digest::Digest;
 
@@ -20,17 +22,12 @@ impl Leases {
 
     /// Runs `remove` unless the digest is leased; no lease can start meanwhile.
     pub(crate) fn unless_held<T>(&self, digest: &Digest, remove: impl FnOnce() -> T) -> Option<T> {
-        let held = self.lock();
+        let held = lock(&self.0);
         (!held.contains_key(digest)).then(remove)
     }
 
     pub(crate) fn held(&self, digest: &Digest) -> bool {
-        self.lock().contains_key(digest)
-    }
-
-    // A panic while the lock is held cannot leave the counts half-changed.
-    fn lock(&self) -> MutexGuard<'_, HashMap<Digest, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).contains_key(digest)
     }
 }
 
@@ -43,14 +40,14 @@ pub(crate) struct Lease {
 
 impl Lease {
     pub(crate) fn add(&self, digest: &Digest) {
-        *self.leases.lock().entry(digest.clone()).or_default() += 1;
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).push(digest.clone());
+        *lock(&self.leases.0).entry(digest.clone()).or_default() += 1;
+        lock(&self.held).push(digest.clone());
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let mut counts = self.leases.lock();
+        let mut counts = lock(&self.leases.0);
         let held = self.held.get_mut().unwrap_or_else(PoisonError::into_inner);
         for digest in held.drain(..) {
             if let Some(count) = counts.get_mut(&digest) {

@@ -8,9 +8,10 @@
 //! after a crash they may be up to `TOUCH_SAVED_EVERY` old.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use cluster_daemon::{date_ms, lock, since_epoch};
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
@@ -75,6 +76,7 @@ struct Document {
 
 #[derive(Debug)]
 pub(crate) struct Refs {
+    /// Every change is undone before an error leaves the lock.
     held: Mutex<Held>,
 }
 
@@ -116,20 +118,20 @@ impl Refs {
 
     /// The digest under which a loaded image is known here.
     pub(crate) fn loaded(&self, reference: &Reference) -> Option<Loaded> {
-        let held = self.lock();
+        let held = lock(&self.held);
         let entry = held.refs.get(reference).filter(|entry| entry.loaded)?;
         Some(Loaded { digest: entry.known_as().clone(), at_ms: entry.loaded_at_ms })
     }
 
     /// The name means what a registry gave for it.
     pub(crate) fn is_pulled(&self, reference: &Reference) -> bool {
-        self.lock().refs.get(reference).is_some_and(|entry| !entry.loaded)
+        lock(&self.held).refs.get(reference).is_some_and(|entry| !entry.loaded)
     }
 
     /// The manifest a name means; a name pinned by digest also matches any
     /// other name of that very content.
     pub(crate) fn lookup(&self, layout: &Layout, reference: &Reference) -> Option<Digest> {
-        let mut held = self.lock();
+        let mut held = lock(&self.held);
         let key = if held.refs.contains_key(reference) {
             reference.clone()
         } else {
@@ -138,7 +140,7 @@ impl Refs {
             same.map(|(key, _)| key.clone())?
         };
         let entry = held.refs.get_mut(&key)?;
-        entry.last_used_s = now_s();
+        entry.last_used_s = since_epoch().as_secs();
         let manifest = entry.manifest.clone();
         let stale = held.saved_at.elapsed().unwrap_or_default() > TOUCH_SAVED_EVERY;
         if stale && let Err(error) = save(&mut held, layout) {
@@ -152,11 +154,17 @@ impl Refs {
         layout: &Layout,
         names: impl IntoIterator<Item = (&'a Reference, Meaning)>,
     ) -> Result<()> {
-        let mut held = self.lock();
+        let mut held = lock(&self.held);
         let before = held.refs.clone();
         for (name, Meaning { manifest, index, loaded }) in names {
-            let loaded_at_ms = loaded.then(now_ms);
-            let entry = Entry { manifest, last_used_s: now_s(), index, loaded, loaded_at_ms };
+            let loaded_at_ms = loaded.then(date_ms);
+            let entry = Entry {
+                manifest,
+                last_used_s: since_epoch().as_secs(),
+                index,
+                loaded,
+                loaded_at_ms,
+            };
             give(&mut held.refs, name, entry);
         }
         held.generation += 1;
@@ -170,7 +178,7 @@ impl Refs {
         source: &Reference,
         name: &Reference,
     ) -> Result<bool> {
-        let mut held = self.lock();
+        let mut held = lock(&self.held);
         let Some(entry) = held.refs.get(source).cloned() else { return Ok(false) };
         let before = held.refs.clone();
         give(&mut held.refs, name, entry);
@@ -181,7 +189,7 @@ impl Refs {
 
     /// Changes whenever a name is added or gets another meaning.
     pub(crate) fn generation(&self) -> u64 {
-        self.lock().generation
+        lock(&self.held).generation
     }
 
     /// Removes the names for which `doomed` says so; gives their number.
@@ -190,7 +198,7 @@ impl Refs {
         layout: &Layout,
         doomed: impl Fn(&Reference, &Entry) -> bool,
     ) -> Result<u64> {
-        let mut held = self.lock();
+        let mut held = lock(&self.held);
         let before = held.refs.clone();
         held.refs.retain(|name, entry| !doomed(name, entry));
         let removed = before.len() - held.refs.len();
@@ -201,13 +209,8 @@ impl Refs {
     }
 
     pub(crate) fn all(&self) -> Vec<(Reference, Entry)> {
-        let held = self.lock();
+        let held = lock(&self.held);
         held.refs.iter().map(|(r, e)| (r.clone(), e.clone())).collect()
-    }
-
-    // Every change is undone before an error leaves the lock.
-    fn lock(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -235,13 +238,4 @@ fn save(held: &mut Held, layout: &Layout) -> Result<()> {
     layout.replace(&path, &bytes)?;
     held.saved_at = SystemTime::now();
     Ok(())
-}
-
-fn now_s() -> u64 {
-    now_ms() / 1000
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

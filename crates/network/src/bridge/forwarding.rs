@@ -11,8 +11,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
+use cluster_daemon::lock;
 use serde_json::Value;
 
 use super::firewall::{self, FORWARDERS, GUARD};
@@ -27,10 +28,6 @@ const DEVICES: &str = "/proc/sys/net/ipv4/conf";
 pub struct Forwarders(Mutex<Option<BTreeSet<String>>>);
 
 impl Forwarders {
-    fn lock(&self) -> MutexGuard<'_, Option<BTreeSet<String>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// `is_first` if nobody has made the record yet.
     async fn learn(&self, links: &[Link], is_first: bool) -> BTreeSet<String> {
         let mut found = recorded().await;
@@ -39,7 +36,7 @@ impl Forwarders {
             let names = links.iter().map(|link| &link.name);
             found.extend(names.filter(|name| is_on(&device(name))).cloned());
         }
-        let mut known = self.lock();
+        let mut known = lock(&self.0);
         let known = known.get_or_insert_default();
         known.extend(found);
         known.clone()
@@ -63,14 +60,14 @@ pub async fn ensure(bridge: &str, links: &[Link], forwarders: &Forwarders) -> io
             nft::unload(GUARD).await.map_err(io::Error::other)?;
         }
         // Whoever switches it off again switches off all devices.
-        forwarders.lock().take();
+        lock(&forwarders.0).take();
         return Ok(());
     }
     let guard = nft::listing(GUARD).await;
     let is_whole =
         |guard: &String| guard.contains(&format!("\"{bridge}\"")) && guard.contains("drop");
     let is_whole = guard.as_ref().is_some_and(is_whole);
-    let is_known = forwarders.lock().is_some();
+    let is_known = lock(&forwarders.0).is_some();
     if !(is_whole && is_known) {
         let forwarders = forwarders.learn(links, guard.is_none()).await;
         if !is_whole {

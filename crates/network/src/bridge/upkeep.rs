@@ -5,8 +5,10 @@
 //! missing is put back.
 
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use cluster_daemon::lock;
 
 use super::config::{BridgeConfig, Notice};
 use super::filters::Filters;
@@ -123,7 +125,7 @@ impl Upkeep {
             Ok(found) => {
                 let notices: Vec<Notice> = found.into_iter().map(Notice::of).collect();
                 let last = Some((ground, Instant::now(), notices.clone()));
-                *self.last.lock().unwrap_or_else(PoisonError::into_inner) = last;
+                *lock(&self.last) = last;
                 Ok(notices)
             }
             Err(error) => {
@@ -134,7 +136,7 @@ impl Upkeep {
     }
 
     fn known(&self, ground: &Ground) -> Option<Vec<Notice>> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = lock(&self.last);
         let (before, at, notices) = last.as_ref()?;
         let is_same = ground.generation.is_some() && before == ground;
         (is_same && at.elapsed() < KNOWN).then(|| notices.clone())
@@ -143,7 +145,7 @@ impl Upkeep {
     /// Loads our table if it is not as it was.
     async fn load(&self, config: &BridgeConfig, beside_ipvs: bool) -> Result<(), nft::Error> {
         let table = &config.nft_table;
-        let loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let loaded = lock(&self.loaded).clone();
         if let Some(loaded) = loaded.filter(|loaded| loaded.beside_ipvs == beside_ipvs) {
             if nft::listing(table).await == Some(loaded.listing) {
                 return Ok(());
@@ -159,7 +161,7 @@ impl Upkeep {
         }
         let listing = nft::listing(table).await;
         let loaded = listing.map(|listing| Loaded { listing, beside_ipvs });
-        *self.loaded.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
+        *lock(&self.loaded) = loaded;
         Ok(())
     }
 }

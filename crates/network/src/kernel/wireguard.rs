@@ -12,7 +12,8 @@ mod text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::time::UNIX_EPOCH;
+
+use cluster_daemon::since_epoch;
 
 pub use keys::{KeyError, PrivateKey, PublicKey};
 pub use program::start;
@@ -107,7 +108,7 @@ impl Tunnel {
 /// Whether a session with a peer lives that shook hands then, in seconds since 1970. On a clock that was changed
 /// meanwhile it seems to be older, or to come.
 fn lives(handshake: u64) -> bool {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let now = since_epoch().as_secs();
     now.abs_diff(handshake) < SESSION_SECONDS
 }
 
@@ -179,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_session_lives_for_three_minutes() {
-        let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let now = since_epoch().as_secs();
         assert!(lives(now) && lives(now - 170) && !lives(now - 190) && !lives(0));
         assert!(!lives(now + 3600), "the clock was set back");
     }

@@ -7,8 +7,9 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use cluster_daemon::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -144,17 +145,17 @@ impl Channel {
                 let Some(channel) = answers.upgrade() else { return };
                 match frame {
                     Frame::Data(flow, datagram) => {
-                        if let Some(client) = channel.lock().get(&flow) {
+                        if let Some(client) = lock(&channel.answers).get(&flow) {
                             let _ = client.try_send(datagram);
                         }
                     }
-                    Frame::End(flow) => drop(channel.lock().remove(&flow)),
+                    Frame::End(flow) => drop(lock(&channel.answers).remove(&flow)),
                     Frame::Begin(..) => break,
                 }
             }
             if let Some(channel) = answers.upgrade() {
                 channel.closed.cancel();
-                channel.lock().clear();
+                lock(&channel.answers).clear();
             }
         });
         channel
@@ -168,15 +169,11 @@ impl Channel {
     pub fn begin(self: &Arc<Self>, preamble: [u8; LEN]) -> io::Result<Flow> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, answers) = mpsc::channel(WAITING_MAX_OF_ONE);
-        self.lock().insert(id, sender);
+        lock(&self.answers).insert(id, sender);
         let flow = Flow { channel: self.clone(), id, answers };
         let begun = self.out.try_send(Frame::Begin(id, Box::new(preamble)));
         begun.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         Ok(flow)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u32, mpsc::Sender<Vec<u8>>>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -200,7 +197,7 @@ impl Flow {
 
 impl Drop for Flow {
     fn drop(&mut self) {
-        if self.channel.lock().remove(&self.id).is_some() {
+        if lock(&self.channel.answers).remove(&self.id).is_some() {
             let _ = self.channel.out.try_send(Frame::End(self.id));
         }
     }

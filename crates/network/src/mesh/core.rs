@@ -6,8 +6,9 @@ use std::io;
 use std::net::{self, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use cluster_daemon::lock;
 use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -184,10 +185,6 @@ impl Core {
 }
 
 type Taking = dyn AsFd + Send + Sync;
-
-fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
-    what.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Connections to other workers that carry datagrams, by node.
 pub(super) type Channels = Mutex<HashMap<String, Arc<Channel>>>;

@@ -3,19 +3,20 @@
 //! No byte of the client is sent before a backend has accepted, so trying the
 //! next one is always safe.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cluster_daemon::lock;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant as Deadline, sleep, sleep_until, timeout};
 
 use super::caller::Caller;
 use super::channel::{Channel, Flow};
-use super::core::{Channels, Core, Open};
+use super::core::{Core, Open};
 use super::counters::add;
 use super::endpoints::Backend;
 use super::pool::Ready;
@@ -282,10 +283,6 @@ async fn channel(core: &Core, backend: &Backend, caller: &Caller) -> Result<Flow
     };
     let preamble = preamble(core, backend, Some(*caller))?;
     channel.begin(preamble).map_err(Failure::Node)
-}
-
-fn lock(channels: &Channels) -> MutexGuard<'_, HashMap<String, Arc<Channel>>> {
-    channels.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn blame(core: &Core, backend: &Backend, failure: &Failure) {

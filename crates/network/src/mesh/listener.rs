@@ -1,9 +1,10 @@
 //! One port that clients reach: open it, or keep trying, and hand them on.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -65,8 +66,7 @@ impl Listener {
     }
 
     pub fn error(&self) -> Option<String> {
-        let error = self.error.lock();
-        error.unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.error).clone()
     }
 }
 
@@ -82,7 +82,7 @@ fn open(core: &Core, port: Port, error: &Mutex<Option<String>>) -> Option<Opened
         Protocol::Tcp => core.listen(addr).map(Arc::new).map(Opened::Streams),
         Protocol::Udp => Inbox::open(addr, core.shares()).map(Arc::new).map(Opened::Datagrams),
     };
-    let mut error = error.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut error = lock(error);
     match opened {
         Ok(opened) => {
             *error = None;

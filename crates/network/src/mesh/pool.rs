@@ -11,9 +11,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use cluster_daemon::lock;
 use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Notify;
@@ -54,7 +55,7 @@ pub(super) struct Ready {
 impl Pools {
     /// Follows a new snapshot: starts keepers for new nodes, retires others.
     pub fn follow(&self, core: &Arc<Core>, nodes: &HashMap<String, Arc<Backend>>) {
-        let mut pools = self.lock();
+        let mut pools = lock(&self.0);
         pools.retain(|id, pool| {
             let keep = nodes.get(id).is_some_and(|b| b.node_mesh_addr == pool.addr);
             if !keep {
@@ -80,7 +81,7 @@ impl Pools {
 
     /// A connection that is ready and, as far as one can see, alive.
     pub fn take(&self, node_id: &str) -> Option<Ready> {
-        let pool = self.lock().get(node_id).cloned()?;
+        let pool = lock(&self.0).get(node_id).cloned()?;
         let taken = pool.pop();
         pool.wanted.notify_one();
         taken
@@ -89,28 +90,20 @@ impl Pools {
     /// Throws ready connections away, so that the keeper looks anew whether
     /// the node answers.
     pub fn distrust(&self, node_id: &str) {
-        if let Some(pool) = self.lock().get(node_id).cloned() {
-            pool.lock().clear();
+        if let Some(pool) = lock(&self.0).get(node_id).cloned() {
+            lock(&pool.idle).clear();
             pool.wanted.notify_one();
         }
     }
 
     fn has(&self, node_id: &str) -> bool {
-        self.lock().contains_key(node_id)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<Pool>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).contains_key(node_id)
     }
 }
 
 impl Pool {
-    fn lock(&self) -> MutexGuard<'_, Vec<Idle>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn pop(&self) -> Option<Ready> {
-        let mut idle = self.lock();
+        let mut idle = lock(&self.idle);
         while let Some(mut one) = idle.pop() {
             if one.is_usable(Instant::now()) {
                 return Some(one.ready);
@@ -120,13 +113,13 @@ impl Pool {
     }
 
     fn oldest(&self) -> Option<Idle> {
-        let mut idle = self.lock();
+        let mut idle = lock(&self.idle);
         (!idle.is_empty()).then(|| idle.remove(0))
     }
 
     /// How many are ready, after throwing out what is stale.
     fn count(&self) -> usize {
-        let mut idle = self.lock();
+        let mut idle = lock(&self.idle);
         let now = Instant::now();
         idle.retain_mut(|one| one.is_usable(now));
         idle.len()
@@ -169,7 +162,7 @@ async fn keep(core: Arc<Core>, pool: Arc<Pool>) {
         () = keep_ready(&core, &pool) => {}
         () = pool.retired.cancelled() => {}
     }
-    pool.lock().clear();
+    lock(&pool.idle).clear();
     watch_drain(&core, &pool).await;
 }
 
@@ -190,7 +183,7 @@ async fn keep_ready(core: &Core, pool: &Pool) {
             Err(error) => {
                 tracing::debug!(node_id = pool.node_id, addr = %pool.addr, %error,
                     "worker does not answer");
-                pool.lock().clear();
+                lock(&pool.idle).clear();
                 let suspect = Suspect::Node(pool.node_id.clone());
                 core.table().suspect(suspect, Instant::now());
                 silence.goes_on(core, pool);
@@ -210,7 +203,7 @@ async fn look_after(core: &Core, pool: &Pool) -> io::Result<()> {
         && let Some(mut one) = pool.oldest()
     {
         match exchange(core, &mut one.ready.stream, &PING).await {
-            Ok(_) => pool.lock().push(one),
+            Ok(_) => lock(&pool.idle).push(one),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
             // Closed by the other side, which a new connection explains.
             Err(_) => {}
@@ -220,7 +213,7 @@ async fn look_after(core: &Core, pool: &Pool) -> io::Result<()> {
         let ready = connect(core, &pool.node_id, pool.addr).await?;
         // Before the other side loses patience.
         let expires = Instant::now() + limits.idle_timeout * 4 / 5;
-        pool.lock().push(Idle { ready, expires });
+        lock(&pool.idle).push(Idle { ready, expires });
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use hickory_proto::op::{Message, OpCode, ResponseCode};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -202,7 +203,7 @@ struct Turn {
 
 impl Turn {
     fn take(inner: &Arc<Inner>, asker: Ipv4Addr) -> Option<Self> {
-        let mut waiting = inner.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&inner.waiting);
         if waiting.values().sum::<usize>() >= WAITING_MAX {
             return None;
         }
@@ -217,7 +218,7 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut waiting = self.inner.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.inner.waiting);
         if let Some(own) = waiting.get_mut(&self.asker) {
             *own -= 1;
             if *own == 0 {

@@ -6,9 +6,10 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
+use cluster_daemon::lock;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -41,7 +42,7 @@ impl Upstream {
     /// Whom to ask now: devices that are named there come and go.
     pub fn resolvers(&self) -> Resolvers {
         let changed = std::fs::metadata(&self.file).and_then(|file| file.modified()).ok();
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.known);
         if known.0 != changed {
             *known = (changed, std::fs::read_to_string(&self.file).unwrap_or_default());
         }

@@ -5,9 +5,10 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use cluster_daemon::lock;
 
 use crate::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use crate::runtime::Runtime;
@@ -130,7 +131,7 @@ impl EmbeddedBench {
     }
 
     fn current(&self) -> std::sync::MutexGuard<'_, Option<Arc<dyn Runtime>>> {
-        self.runtime.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.runtime)
     }
 }
 

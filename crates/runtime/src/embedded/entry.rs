@@ -2,8 +2,9 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use cluster_daemon::lock;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -144,14 +145,14 @@ impl Entry {
     /// It is gone for good.
     pub fn set_removed(&self) {
         self.status.send_modify(|status| status.phase = Phase::Removed);
-        if let Some(watcher) = self.watcher.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(watcher) = lock(&self.watcher).take() {
             watcher.abort();
         }
     }
 
     /// Makes this task end with the entry.
     pub fn own(&self, watcher: AbortHandle) {
-        *self.watcher.lock().unwrap_or_else(PoisonError::into_inner) = Some(watcher);
+        *lock(&self.watcher) = Some(watcher);
     }
 
     /// Resolves when it ended.

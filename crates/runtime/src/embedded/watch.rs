@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cluster_daemon::date_ms;
 use nix::sys::wait::WaitStatus;
 use nix::unistd::Pid;
 
@@ -12,7 +13,7 @@ use crate::embedded::entry::{Entry, Process};
 use crate::embedded::{Inner, blocking, control, io_error, launch};
 use crate::error::Result;
 use crate::observe::{Event, Exit, ExitSource};
-use crate::process::{boot_id, unix_ms};
+use crate::process::boot_id;
 use crate::shim::files::{Folder, Record, read_json, write_json};
 use crate::spec::ContainerId;
 use crate::sys;
@@ -134,7 +135,7 @@ pub fn judge(
         code,
         signal,
         oom: inner.hierarchies.at(inner.cgroup_path(id)).oom_kills() > 0,
-        at_unix_ms: unix_ms(),
+        at_unix_ms: date_ms(),
         source: if rebooted { ExitSource::Reboot } else { ExitSource::ShimLost },
     };
     launch::clear_cgroup(inner, id)?;

@@ -12,12 +12,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
+use cluster_daemon::date_ms;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
 
 use crate::observe::{Exit, ExitSource, State};
-use crate::process::unix_ms;
 use crate::shim::backend::Handle;
 use crate::shim::files::{Record, write_json};
 use crate::shim::output::Output;
@@ -227,7 +227,7 @@ impl Server {
     /// The container ended: log, exit record, answers, cgroup, in this order.
     fn finish(mut self, status: Status) -> io::Result<()> {
         let status = if let Command::Ended(status) = self.command { status } else { status };
-        let at_unix_ms = unix_ms();
+        let at_unix_ms = date_ms();
         if self.handle.spec.options.tty {
             self.output.drain_until(|| terminal::is_finished(&self.handle.folder))?;
         }
@@ -340,7 +340,7 @@ impl Server {
                 return Reply::Failed(reason);
             }
             self.init.state = State::Running;
-            self.record.started_unix_ms = Some(unix_ms());
+            self.record.started_unix_ms = Some(date_ms());
             if let Err(error) = write_json(&self.handle.folder.state(), &self.record, false) {
                 return Reply::Failed(format!("write the state: {error}"));
             }

@@ -6,12 +6,13 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use cluster_daemon::date_ms;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::setsid;
 
 use crate::cgroup::Hierarchies;
 use crate::observe::State;
-use crate::process::{ProcessId, unix_ms};
+use crate::process::ProcessId;
 use crate::shim::backend::Handle;
 use crate::shim::files::{Folder, Record, read_json, write_json};
 use crate::shim::group::Group;
@@ -58,7 +59,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     };
     let runtime_id = match &record {
         Some(record) => record.runtime_id.clone(),
-        None => format!("{}.{:x}", spec.id, unix_ms()),
+        None => format!("{}.{:x}", spec.id, date_ms()),
     };
     let cgroup = options.cgroup.clone();
     let backend = record.as_ref().map_or(options.backend, |record| record.backend);
@@ -193,7 +194,7 @@ fn try_create(handle: &Handle, output: &Output) -> Result<(Record, Init), String
         backend: handle.backend,
         runtime_id: handle.runtime_id.clone(),
         cgroup: handle.cgroup.clone(),
-        created_unix_ms: unix_ms(),
+        created_unix_ms: date_ms(),
         started_unix_ms: None,
     };
     write_json(&handle.folder.state(), &record, false)

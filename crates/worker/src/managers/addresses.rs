@@ -1,7 +1,7 @@
 //! Where managers are: what the command line said and what managers have said since, in a random
 //! order so that workers spread over them.
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 use cluster_daemon::lock;
 use rand::Rng;
@@ -34,7 +34,7 @@ impl Managers {
 
     /// The next one to try; goes round.
     pub fn next(&self) -> String {
-        let mut known = self.lock();
+        let mut known = lock(&self.known);
         for _ in 0..2 {
             let place = known.next % known.order.len().max(1);
             known.next = place + 1;
@@ -52,7 +52,7 @@ impl Managers {
 
     /// Any, for a single call.
     pub fn pick(&self) -> String {
-        let known = self.lock();
+        let known = lock(&self.known);
         match known.order.len() {
             0 => String::new(),
             count => known.order[rand::rng().random_range(0..count)].clone(),
@@ -61,7 +61,7 @@ impl Managers {
 
     /// Takes the managers' word and remembers it for the next start.
     pub fn learn(&self, addresses: Vec<String>) {
-        let mut known = self.lock();
+        let mut known = lock(&self.known);
         if !known.member.learn(addresses) {
             return;
         }
@@ -72,10 +72,6 @@ impl Managers {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "the managers' addresses could not be kept for the next start");
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        lock(&self.known)
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use tokio::process::{Child, Command};
@@ -62,7 +62,7 @@ fn is_aside(path: &Path) -> bool {
 
 /// Whoever connects from now on means the next process; the worker still finds this one.
 fn put_aside(folder: &Path) -> std::io::Result<()> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let now = cluster_daemon::date_ms();
     fs::rename(socket(folder), folder.join(format!("{ASIDE}{now:014}.sock")))
 }
 

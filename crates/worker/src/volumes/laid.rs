@@ -10,8 +10,9 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use cluster_daemon::lock;
 use cluster_runtime::within;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat, renameat};
@@ -68,7 +69,7 @@ fn step(laid: Option<Mark>, there: Option<Mark>, new: Mark) -> Step {
 
 /// Lays what is new; the files that stay as programs changed them. Blocking.
 pub fn lay(volume: &Path, files: &[LaidFile]) -> io::Result<Vec<PathBuf>> {
-    let _alone = LAYING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = lock(&LAYING);
     let folder = File::open(volume)?;
     // Not every file system has attributes. Without notes the first files are laid, and later versions are not.
     let mut notes = xattr::get(volume, NOTES).ok().flatten().unwrap_or_default();

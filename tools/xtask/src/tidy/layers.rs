@@ -19,10 +19,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Parts that know nothing of the cluster's state.
     ("cluster-identity", &["cluster-input"]),
     ("cluster-daemon", &[]),
-    ("cluster-image", &["cluster-input"]),
+    ("cluster-image", &["cluster-daemon", "cluster-input"]),
     ("cluster-copy", &[]),
-    ("cluster-runtime", &["cluster-copy", "cluster-image"]),
-    ("cluster-network", &["cluster-identity"]),
+    ("cluster-runtime", &["cluster-copy", "cluster-daemon", "cluster-image"]),
+    ("cluster-network", &["cluster-daemon", "cluster-identity"]),
     ("cluster-lab", &[]),
     ("cluster-demo-image", &[]),
     // The users' side: Compose files in, specs out; connections to managers.

@@ -4,9 +4,10 @@ use std::io::{self, Read};
 use std::mem;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 
+use cluster_daemon::lock;
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use nix::unistd::{pipe2, write};
 use socket2::SockRef;
@@ -100,7 +101,7 @@ impl Drop for Pipe {
 }
 
 fn idle() -> MutexGuard<'static, Vec<Ends>> {
-    IDLE.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&IDLE)
 }
 
 fn open() -> nix::Result<Ends> {

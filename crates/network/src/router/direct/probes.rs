@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use cluster_daemon::lock;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, bind, setsockopt, socket, sockopt,
@@ -85,7 +86,7 @@ impl Drop for Probes {
 
 impl Shared {
     fn core(&self) -> MutexGuard<'_, Option<(u32, Core)>> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.core)
     }
 
     fn index(&self) -> Option<u32> {

@@ -3,9 +3,10 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
+use cluster_daemon::date_ms;
+
 use crate::exec::CopyFiles;
 use crate::observe::State;
-use crate::process::unix_ms;
 use crate::shim::group::Group;
 use crate::shim::protocol::{ExecRequest, Reply, TerminalRequest};
 use crate::shim::server::{Command, Server};
@@ -85,7 +86,7 @@ impl Server {
             let kept = work.is_kept() && self.handle.backend == Backend::Libcontainer;
             client.run(pid, pidfd, group, kept);
         }
-        Reply::Pid { pid, at_unix_ms: unix_ms() }
+        Reply::Pid { pid, at_unix_ms: date_ms() }
     }
 
     fn group(&mut self, whole: bool) -> io::Result<Option<Group>> {
