@@ -47,8 +47,7 @@ use crate::runtime::Runtime;
 use crate::shim::Backend;
 use crate::shim::files::Folder;
 use crate::shim::protocol::{Reply, Request};
-use crate::signal::Signal;
-use crate::spec::{ContainerId, ContainerSpec, InvalidSpec, Limits};
+use crate::spec::{ContainerId, ContainerSpec, InvalidSpec, Limits, Signal};
 
 /// Events kept for a subscriber that does not read; beyond it, it is told to list again.
 const EVENT_BACKLOG: usize = 1024;

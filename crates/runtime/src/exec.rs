@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 pub use self::terminal::Terminal;
 use crate::error::Result;
-use crate::signal::Signal;
+use crate::spec::Signal;
 
 /// What to run. Environment, user, working folder, capabilities and system call filter are the
 /// container's own unless overridden here. `Debug` never shows values of the environment.

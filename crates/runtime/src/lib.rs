@@ -19,7 +19,6 @@ pub mod observe;
 mod process;
 pub mod runtime;
 pub mod shim;
-pub mod signal;
 pub mod simulated;
 pub mod spec;
 mod sys;
@@ -35,8 +34,7 @@ pub use observe::{
 pub use process::boot_id;
 pub use runtime::Runtime;
 pub use shim::{Backend, cdi::kinds as device_kinds};
-pub use signal::Signal;
 pub use simulated::{ExecAnswer, Script, SimulatedRuntime};
 pub use spec::{
-    ContainerId, ContainerSpec, ImageRoot, Limits, LogRotation, Mount, Options, Ulimit,
+    ContainerId, ContainerSpec, ImageRoot, Limits, LogRotation, Mount, Options, Signal, Ulimit,
 };

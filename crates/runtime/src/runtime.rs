@@ -9,8 +9,7 @@ use crate::error::Result;
 use crate::exec::{ExecSession, ExecSpec};
 use crate::logs::{LogQuery, LogStream};
 use crate::observe::{Caps, Created, EventStream, Exit, Observed, Started, State, Stats};
-use crate::signal::Signal;
-use crate::spec::{ContainerId, ContainerSpec, Limits};
+use crate::spec::{ContainerId, ContainerSpec, Limits, Signal};
 
 /// Runs containers on this node.
 ///

@@ -16,7 +16,6 @@ pub mod protocol;
 
 mod apparmor;
 mod backend;
-mod capabilities;
 pub mod cdi;
 mod checked;
 mod copier;
@@ -53,7 +52,6 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use crate::shim::backend::VOLUMES_PATIENCE;
-pub(crate) use crate::shim::capabilities::named as capability;
 use crate::shim::protocol::Reply;
 
 /// What runs containers inside the shim.

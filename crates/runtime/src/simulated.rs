@@ -27,9 +27,8 @@ use crate::observe::{
     Caps, Created, Event, EventStream, Exit, ExitSource, Observed, Started, State, Stats,
 };
 use crate::runtime::Runtime;
-use crate::signal::Signal;
 use crate::simulated::script::Plan;
-use crate::spec::{ContainerId, ContainerSpec, Limits, Mount};
+use crate::spec::{ContainerId, ContainerSpec, Limits, Mount, Signal};
 
 /// Events kept for a subscriber that does not read.
 const EVENT_BACKLOG: usize = 4096;

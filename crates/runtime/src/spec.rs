@@ -3,7 +3,9 @@
 //! Plain data, serialisable because the shim reads it back from disk. Nothing here touches the
 //! system; checks that need no system are in [`ContainerSpec::validate`].
 
+pub(crate) mod capabilities;
 mod options;
+mod signal;
 mod validate;
 
 use std::collections::BTreeMap;
@@ -13,9 +15,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::signal::Signal;
 use options::unset;
 pub use options::{Options, Ulimit};
+pub use signal::Signal;
 
 /// Longest accepted container id; with the run folder it has to stay far below a socket path.
 pub const MAX_ID_LEN: usize = 64;

@@ -8,8 +8,7 @@ use crate::contract::bench::{running, shell, words};
 use crate::contract::exec::{output, script, started};
 use crate::contract::{Bench, case_list, within};
 use crate::exec::{ExecExit, ExecSession, ExecSpec, TerminalSize};
-use crate::signal::Signal;
-use crate::spec::{ContainerSpec, Options};
+use crate::spec::{ContainerSpec, Options, Signal};
 
 case_list! {
     |caps| caps.exec && caps.real => [

@@ -10,8 +10,7 @@ use crate::contract::bench::{exiting, id, running, shell, stubborn};
 use crate::contract::{Bench, PATIENCE, case_list, within};
 use crate::error::Error;
 use crate::observe::{Event, ExitSource, State};
-use crate::signal::Signal;
-use crate::spec::{ContainerSpec, Mount};
+use crate::spec::{ContainerSpec, Mount, Signal};
 
 case_list! {
     |_| true => [

@@ -11,8 +11,7 @@ use crate::contract::process::run;
 use crate::contract::{case_list, within};
 use crate::error::Error;
 use crate::logs::{LogLine, LogQuery, MAX_TEXT, OutputStream};
-use crate::signal::Signal;
-use crate::spec::{ContainerId, ContainerSpec, LogRotation};
+use crate::spec::{ContainerId, ContainerSpec, LogRotation, Signal};
 
 case_list! {
     |caps| caps.real => [

@@ -10,8 +10,7 @@ use crate::contract::process::run;
 use crate::contract::{Bench, case_list, within};
 use crate::error::Error;
 use crate::exec::ExecSpec;
-use crate::signal::Signal;
-use crate::spec::{ContainerSpec, Mount, Options, Ulimit};
+use crate::spec::{ContainerSpec, Mount, Options, Signal, Ulimit};
 
 case_list! {
     |caps| caps.real => [

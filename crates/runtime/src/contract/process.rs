@@ -9,8 +9,7 @@ use crate::contract::logs::text;
 use crate::contract::{Bench, case_list, eventually, within};
 use crate::error::Error;
 use crate::observe::{Exit, State};
-use crate::signal::Signal;
-use crate::spec::{ContainerSpec, Mount};
+use crate::spec::{ContainerSpec, Mount, Signal};
 
 case_list! {
     |caps| caps.real => [

@@ -19,8 +19,7 @@ use crate::embedded::lock_holder;
 use crate::exec::ExecSpec;
 use crate::observe::{ExitSource, Observed, State};
 use crate::shim::files::Folder;
-use crate::signal::Signal;
-use crate::spec::{ContainerId, ContainerSpec};
+use crate::spec::{ContainerId, ContainerSpec, Signal};
 use crate::sys;
 
 case_list! {

@@ -12,8 +12,7 @@ use crate::error::{Error, Result};
 use crate::observe::{Created, Exit, Observed, Started, State};
 use crate::process::ProcessId;
 use crate::shim::files::Folder;
-use crate::signal::Signal;
-use crate::spec::ContainerSpec;
+use crate::spec::{ContainerSpec, Signal};
 use crate::sys;
 
 /// A container, its place on disk and its state.

@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::exec::{ExecExit, ExecSession, ExecSpec, Terminal};
 use crate::shim::protocol::{ExecRequest, MAX_LINE, Reply, Request, TerminalRequest};
 use crate::shim::terminal::Console;
-use crate::signal::Signal;
+use crate::spec::Signal;
 
 /// Sending to a shim that does not read fails after this.
 const SEND_PATIENCE: Duration = Duration::from_secs(10);

@@ -15,8 +15,7 @@ use super::protocol::{ExecRequest, Reply, Request, TerminalRequest};
 use crate::exec::{CopyFiles, TerminalSize};
 use crate::observe::{Exit, ExitSource, State};
 use crate::process::ProcessId;
-use crate::signal::Signal;
-use crate::spec::{ContainerSpec, ImageRoot, Limits, LogRotation, Mount, Options, Ulimit};
+use crate::spec::{ContainerSpec, ImageRoot, Limits, LogRotation, Mount, Options, Signal, Ulimit};
 
 fn exit() -> Exit {
     let source = ExitSource::Replayed;

@@ -18,7 +18,8 @@ use crate::shim::device::{Given, Node};
 use crate::shim::executor::Confinement;
 use crate::shim::protocol::ExecRequest;
 use crate::shim::user::Identity;
-use crate::shim::{Backend, apparmor, capabilities, seccomp};
+use crate::shim::{Backend, apparmor, seccomp};
+use crate::spec::capabilities;
 use crate::spec::{ContainerSpec, Limits, Mount, Ulimit};
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::{CAPABILITY_MISSING, INTERPRETER_MISSING, WINDOWS_LINES};
-use crate::shim::capabilities;
+use crate::spec::capabilities;
 
 /// What the kernel reads of a script, at most.
 const HEAD: usize = 256;

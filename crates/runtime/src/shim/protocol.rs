@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::exec::{CopyFiles, TerminalSize};
 use crate::observe::{Exit, State};
-use crate::signal::Signal;
+use crate::spec::Signal;
 
 /// Longest accepted line; an exec's environment is the only thing that can grow.
 pub const MAX_LINE: usize = 4 << 20;

@@ -25,7 +25,7 @@ use crate::shim::protocol::{Reply, Request};
 use crate::shim::server::client::{Client, Read};
 use crate::shim::server::exec::Work;
 use crate::shim::terminal;
-use crate::signal::Signal;
+use crate::spec::Signal;
 use crate::sys;
 
 /// Connections at once; beyond it new ones are closed at once.

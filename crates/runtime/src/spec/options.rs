@@ -98,7 +98,7 @@ impl Options {
             return Err(InvalidSpec::new("options.oom_score_adj", "must be -1000 to 1000"));
         }
         for name in self.cap_add.iter().chain(&self.cap_drop) {
-            if name != "ALL" && crate::shim::capability(name).is_none() {
+            if name != "ALL" && super::capabilities::named(name).is_none() {
                 return Err(InvalidSpec::new(
                     "options.cap_add",
                     format!("`{name}` is not a capability; write for example NET_ADMIN"),

@@ -6,7 +6,7 @@ use libc::{EPERM, SECCOMP_RET_ALLOW, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS
 use serde::Deserialize;
 
 use super::*;
-use crate::shim::capabilities;
+use crate::spec::capabilities;
 
 const ALLOW: u32 = SECCOMP_RET_ALLOW;
 const DENY: u32 = SECCOMP_RET_ERRNO | EPERM.unsigned_abs();

@@ -10,7 +10,7 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 
 use crate::shim::group::Group;
 use crate::shim::protocol::{MAX_LINE, Reply, Request};
-use crate::signal::Signal;
+use crate::spec::Signal;
 use crate::sys;
 
 /// Descriptors a request may carry.
