@@ -2,6 +2,7 @@
 //! and removing some. Each is answered in the session that brought it.
 
 mod room;
+pub mod socket;
 
 use std::io::{self, Read};
 use std::sync::{Arc, PoisonError, RwLock};

@@ -8,7 +8,6 @@ pub(crate) mod durable;
 pub mod health;
 pub mod host;
 pub mod key;
-pub mod local;
 pub mod routed;
 pub mod simulated;
 

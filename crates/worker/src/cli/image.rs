@@ -8,8 +8,8 @@ use cluster_daemon::{DataDirLock, LockError};
 use cluster_image::ImageStore;
 
 use super::{print, setup};
+use crate::images::socket;
 use crate::node::data_dir::DataDir;
-use crate::node::local;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ImageCommand {
@@ -88,22 +88,22 @@ pub(super) fn run(command: ImageCommand) -> anyhow::Result<()> {
                     .map_err(|error| anyhow::anyhow!("opening {}: {error}", archive.display()))?,
             };
             // Machines may be given images before they join.
-            (folder.open()?, local::Request::Load(archive))
+            (folder.open()?, socket::Request::Load(archive))
         }
-        ImageCommand::Ls { folder } => (folder.existing()?, local::Request::List),
+        ImageCommand::Ls { folder } => (folder.existing()?, socket::Request::List),
         ImageCommand::Tag { folder, image, name } => {
-            (folder.existing()?, local::Request::Tag(image, name))
+            (folder.existing()?, socket::Request::Tag(image, name))
         }
         ImageCommand::Rm { folder, images, force } => {
-            (folder.existing()?, local::Request::Remove { images, force })
+            (folder.existing()?, socket::Request::Remove { images, force })
         }
-        ImageCommand::Prune { folder, all } => (folder.existing()?, local::Request::Prune { all }),
+        ImageCommand::Prune { folder, all } => (folder.existing()?, socket::Request::Prune { all }),
     };
     let lines = match DataDirLock::acquire(data.root()) {
         Ok(_lock) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let store = ImageStore::open(&data.images())?;
-            runtime.block_on(local::execute(&store, &data, request))?
+            runtime.block_on(socket::execute(&store, &data, request))?
         }
         Err(LockError::InUse { .. }) => ask(&data, &request)?,
         Err(error) => return Err(error.into()),
@@ -135,11 +135,11 @@ fn standard_input() -> anyhow::Result<PathBuf> {
 }
 
 /// A worker that is just starting has the lock but does not listen yet.
-fn ask(data: &DataDir, request: &local::Request) -> Result<Vec<String>, local::Error> {
+fn ask(data: &DataDir, request: &socket::Request) -> Result<Vec<String>, socket::Error> {
     const ATTEMPTS: u32 = 50;
     for _ in 1..ATTEMPTS {
-        match local::ask(data, request) {
-            Err(local::Error::Ask { source, .. })
+        match socket::ask(data, request) {
+            Err(socket::Error::Ask { source, .. })
                 if matches!(
                     source.kind(),
                     std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused
@@ -148,7 +148,7 @@ fn ask(data: &DataDir, request: &local::Request) -> Result<Vec<String>, local::E
         }
         std::thread::sleep(std::time::Duration::from_millis(100));
     }
-    local::ask(data, request)
+    socket::ask(data, request)
 }
 
 #[cfg(test)]

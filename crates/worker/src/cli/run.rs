@@ -19,6 +19,7 @@ use cluster_runtime::embedded::cdi_folders;
 use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime};
 
 use super::{RunArgs, address, network, resources};
+use crate::images::socket::Listening;
 use crate::images::{Logins, keep_room};
 use crate::managers::join;
 use crate::managers::member::Member;
@@ -27,7 +28,6 @@ use crate::node::data_dir::DataDir;
 use crate::node::describe;
 use crate::node::disk;
 use crate::node::host::StoredImages;
-use crate::node::local::Listening;
 use crate::node::{Node, Parts};
 use crate::volumes::sending::Rsync;
 use crate::worker::{self, Setup};
@@ -160,7 +160,7 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
     let tls = TlsIdentity::new(identity)?;
     let node_id = tls.identity().node_id.clone();
     let store = open_images(&data).await?;
-    scope.spawn("local", OnError::Log, Listening::open(&data, store.clone())?.run());
+    scope.spawn("image socket", OnError::Log, Listening::open(&data, store.clone())?.run());
     let network = network::prepare(args, advertise, &data, &node_id).await?;
     let privileged = args.allow_privileged.then(describe::privileged_label);
     let own: BTreeMap<_, _> = privileged.into_iter().chain(args.labels()).collect();

@@ -1,4 +1,4 @@
-//! Requests from this machine to its worker: `cluster-worker image …` beside a running one.
+//! The socket through which `cluster-worker image …` reaches a running worker.
 //!
 //! The image store belongs to one process, so a second one asks the first over a socket in the data
 //! folder, which only its owner can open. One JSON line in, one out.
