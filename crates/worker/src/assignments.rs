@@ -9,6 +9,7 @@
 //! it keeps no other task waiting. Pure but for [`store`].
 
 pub mod store;
+mod volume;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -26,7 +27,9 @@ use cluster_wire::spec::task_spec_from_pb;
 use serde::{Deserialize, Serialize};
 
 use crate::networks;
-use crate::volumes::GivenVolume;
+use crate::node::Place;
+pub use volume::GivenVolume;
+pub(crate) use volume::copy_from_pb;
 
 /// Tasks one node may be given.
 const TASKS_MAX: usize = 100_000;
@@ -76,6 +79,21 @@ pub struct Assignment {
     pub volumes: Vec<GivenVolume>,
     /// Shared by the tasks of a revision; written down once (see [`store`]).
     pub spec: Arc<TaskSpec>,
+}
+
+impl Assignment {
+    /// `None` if the managers put the task into no network of the cluster.
+    pub fn place(&self) -> Option<Place> {
+        let options = &self.spec.container.options;
+        let has_address = !self.addresses.is_empty();
+        has_address.then(|| Place {
+            addresses: self.addresses.clone(),
+            service: self.service.to_string(),
+            slot: self.slot,
+            resolvers: options.dns.iter().filter_map(|server| server.parse().ok()).collect(),
+            search: options.dns_search.clone(),
+        })
+    }
 }
 
 /// All of them.

@@ -20,7 +20,7 @@ use cluster_pb::control::v1::exec_request::Item as Said;
 use cluster_pb::control::v1::{ExecEnded, ExecRequest, ExecResponse, exec_response};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -28,25 +28,40 @@ use crate::node::Node;
 
 /// Messages on their way to the user.
 const QUEUE: usize = 4;
+/// Programs that users run here at once.
+const PROGRAMS_MAX: usize = 64;
+
+/// The programs that users run in tasks. They outlast the session that offered them.
+pub struct Programs {
+    scope: Scope,
+    places: Arc<Semaphore>,
+}
+
+impl Programs {
+    pub fn new(scope: Scope) -> Self {
+        Self { scope, places: Arc::new(Semaphore::new(PROGRAMS_MAX)) }
+    }
+}
 
 /// Takes the offers of one session.
 pub struct Host {
     node: Arc<Node>,
     tls: TlsClient,
     address: String,
-    scope: Arc<Scope>,
+    programs: Arc<Programs>,
 }
 
 impl Host {
-    pub fn new(node: &Arc<Node>, tls: TlsClient, address: &str, scope: &Arc<Scope>) -> Self {
-        Self { node: node.clone(), tls, address: address.to_owned(), scope: scope.clone() }
+    pub fn new(node: &Arc<Node>, tls: TlsClient, address: &str, programs: &Arc<Programs>) -> Self {
+        Self { node: node.clone(), tls, address: address.to_owned(), programs: programs.clone() }
     }
 
     pub fn take(&self, offer: pb::ExecOffer) {
         let (node, tls, address) = (self.node.clone(), self.tls.clone(), self.address.clone());
-        self.scope.spawn("exec", OnError::Log, async move {
+        let places = self.programs.places.clone();
+        self.programs.scope.spawn("exec", OnError::Log, async move {
             let task_id = offer.task_id.clone();
-            match Box::pin(serve(&node, &tls, &address, offer)).await {
+            match Box::pin(serve(&node, &places, &tls, &address, offer)).await {
                 Ok(()) => tracing::debug!(task_id, "a user's program has ended"),
                 Err(reason) => tracing::info!(task_id, reason, "a user's program was cut off"),
             }
@@ -72,6 +87,7 @@ impl User {
 
 async fn serve(
     node: &Node,
+    places: &Semaphore,
     tls: &TlsClient,
     address: &str,
     offer: pb::ExecOffer,
@@ -89,16 +105,13 @@ async fn serve(
         return Err("the manager did not say what to run".to_owned());
     };
     let user = User(out);
-    let ended = match node.programs.try_acquire() {
+    let ended = match places.try_acquire() {
         Ok(_place) => match &start.try_name {
             Some(wanted) => name::run(node, task, wanted, &user).await?,
             None => program::run(node, task, start, &mut said, &user).await?,
         },
         Err(_) => {
-            let reason = format!(
-                "{} programs of users run on this worker already",
-                crate::node::PROGRAMS_MAX
-            );
+            let reason = format!("{PROGRAMS_MAX} programs of users run on this worker already");
             ExecEnded { exit_code: None, reason }
         }
     };

@@ -10,9 +10,9 @@
 
 pub mod assignments;
 pub mod cli;
+pub mod contact;
 pub mod endpoints;
 mod exec;
-pub mod files;
 #[cfg(test)]
 mod golden;
 pub mod images;
@@ -22,6 +22,7 @@ pub mod networks;
 pub mod node;
 pub mod probe;
 pub mod report;
+pub mod secrets;
 pub mod task;
 pub mod traffic;
 pub mod volumes;

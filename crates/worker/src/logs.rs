@@ -22,8 +22,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::node::Node;
-use crate::task::supervisor::container_id;
+use crate::node::{Node, container_id};
 
 const REQUESTS_MAX: usize = 64;
 const LINES_MAX: usize = 64;

@@ -1,10 +1,8 @@
 //! The managers' side of a worker: how it becomes a member and stays one, and the session with one of
 //! them.
-//!
-//! [`contact`] knows for how long no manager has heard this node; [`addresses`] where they are.
 
 pub mod addresses;
-pub mod contact;
+mod image_requests;
 pub mod join;
 pub mod member;
 pub mod pulse;

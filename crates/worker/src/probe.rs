@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::node::Node;
+pub use check::Checker;
 use check::Fault;
 pub use machine::{Kind, Machine, Standing};
 pub use plan::Plan;
@@ -47,9 +47,9 @@ pub struct Patient {
 
 impl Probing {
     /// Probes until dropped or until the task is found unhealthy.
-    pub fn begin(node: Arc<Node>, patient: Patient, machine: Machine) -> Self {
+    pub fn begin(checker: Arc<Checker>, patient: Patient, machine: Machine) -> Self {
         let (tell, standing) = watch::channel((machine.standing(), None));
-        let driver = tokio::spawn(drive(node, patient, machine, tell));
+        let driver = tokio::spawn(drive(checker, patient, machine, tell));
         Self { standing, _driver: AbortOnDropHandle::new(driver) }
     }
 
@@ -64,7 +64,12 @@ impl Probing {
 }
 
 /// Each probe runs by itself; none runs twice at once.
-async fn drive(node: Arc<Node>, patient: Patient, mut machine: Machine, tell: watch::Sender<Told>) {
+async fn drive(
+    checker: Arc<Checker>,
+    patient: Patient,
+    mut machine: Machine,
+    tell: watch::Sender<Told>,
+) {
     let begun = Instant::now();
     let now = || {
         let elapsed = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -79,11 +84,12 @@ async fn drive(node: Arc<Node>, patient: Patient, mut machine: Machine, tell: wa
             }
             let Some(probe) = machine.probe(kind).cloned() else { continue };
             running.push(kind);
-            let (node, patient) = (&node, &patient);
+            let (checker, patient) = (&checker, &patient);
             checks.push(async move {
                 tokio::time::sleep(Duration::from_millis(pause_ms)).await;
                 let timeout = Duration::from_millis(probe.timeout_ms);
-                let said = check::run(node, &patient.id, patient.ip, &probe.check, timeout).await;
+                let said =
+                    check::run(checker, &patient.id, patient.ip, &probe.check, timeout).await;
                 (kind, said)
             });
         }

@@ -14,6 +14,7 @@ pub mod names;
 pub mod options;
 pub mod record;
 pub mod shared_networks;
+mod supervision;
 pub mod supervisor;
 
 use std::collections::HashMap;
@@ -27,15 +28,17 @@ use tokio::sync::watch;
 
 use crate::assignments::{Assignment, Table};
 use crate::exec::toolbox;
-use crate::node::{Attached, NetworkError, Node, Place};
+use crate::node::{Attached, NetworkError, Node};
 use crate::task::record::Record;
 use crate::task::shared_networks::Owner;
 use crate::task::supervisor::{Found, Supervisor, WantedTask};
 use crate::volumes::holds;
+pub use supervision::Supervision;
 
 /// The supervisors.
 pub struct Tasks {
     node: Arc<Node>,
+    shared: Arc<Supervision>,
     scope: Scope,
     running: HashMap<TaskId, watch::Sender<WantedTask>>,
     /// Containers found at start that the kept assignments do not name.
@@ -52,7 +55,12 @@ pub enum Error {
 
 impl Tasks {
     /// Finds what runs and looks after it, before any manager is asked.
-    pub async fn adopt(node: Arc<Node>, scope: Scope, table: &Table) -> Result<Self, Error> {
+    pub async fn adopt(
+        node: Arc<Node>,
+        shared: Arc<Supervision>,
+        scope: Scope,
+        table: &Table,
+    ) -> Result<Self, Error> {
         let recover = node.parts.runtime.recover();
         let containers =
             node.health.watch("finding containers", recover).await.map_err(Error::Recover)?;
@@ -61,11 +69,12 @@ impl Tasks {
             .filter(|container| !matches!(container.state, State::Exited(_)))
             .map(|container| container.id.as_str().to_owned())
             .collect();
-        let place = |task: &Arc<Assignment>| Some((task.task.to_string(), Place::of(task)?));
+        let place = |task: &Arc<Assignment>| Some((task.task.to_string(), task.place()?));
         let places = table.tasks.values().filter_map(place).collect();
         let attached = node.parts.network.recover(&live, &places).await.map_err(Error::Network)?;
         node.parts.balancers.keep_local(&live).await;
-        let mut tasks = Self { node, scope, running: HashMap::new(), orphans: HashMap::new() };
+        let mut tasks =
+            Self { node, shared, scope, running: HashMap::new(), orphans: HashMap::new() };
         let mut found = tasks.found(containers, attached).await;
         if is(Mutant::ForgottenContainers) {
             found.clear();
@@ -93,7 +102,7 @@ impl Tasks {
                 continue;
             };
             if !matches!(container.state, State::Exited(_)) {
-                self.node.volumes.holds.adopt(task, container.labels.get(holds::LABEL));
+                self.shared.volumes.holds.adopt(task, container.labels.get(holds::LABEL));
             }
             let attached = attached.remove(container.id.as_str());
             if let (Some(attached), Some(owner)) =
@@ -103,7 +112,7 @@ impl Tasks {
                 let slot = container.labels.get(container::SLOT_LABEL);
                 let slot = slot.and_then(|slot| slot.parse().ok()).unwrap_or_default();
                 let owner = Owner { service: owner.clone(), slot, attached: attached.clone() };
-                self.node.shared_networks.offer(task, owner);
+                self.shared.shared_networks.offer(task, owner);
             }
             found.insert(task, Found { container: Some(container), attached });
         }
@@ -166,7 +175,8 @@ impl Tasks {
         let record = cluster_daemon::blocking(move || Record::load(&path)).await;
         let record = record.unwrap_or_default();
         let (sender, receiver) = watch::channel(wanted);
-        let supervisor = Supervisor::new(self.node.clone(), task, receiver, found, record);
+        let supervisor =
+            Supervisor::new(self.node.clone(), self.shared.clone(), task, receiver, found, record);
         self.running.insert(task, sender);
         self.scope.spawn("task", OnError::Log, supervisor.run());
     }

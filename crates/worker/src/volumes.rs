@@ -19,7 +19,6 @@ pub mod sized;
 mod subpath;
 pub mod work;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -27,33 +26,14 @@ use std::path::{Path, PathBuf};
 
 use cluster_model::TaskId;
 use cluster_model::spec::Mount as WantedMount;
-use cluster_model::volume::{PartCopy, PartName};
-use cluster_pb::dispatcher::v1 as pb;
+use cluster_model::volume::PartName;
 use cluster_runtime::Mount;
 use nix::mount::{MntFlags, umount2};
-use serde::{Deserialize, Serialize};
 
 use self::claims::Claim;
-use crate::assignments::Assignment;
-use crate::node::Node;
+pub use self::work::Volumes;
+use crate::assignments::{Assignment, GivenVolume};
 use crate::node::data_dir::DataDir;
-
-/// What a task gets of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GivenVolume {
-    pub name: String,
-    /// None: it is mounted from elsewhere.
-    pub copy: Option<PartCopy>,
-    /// It must be there: earlier tasks may have written it.
-    pub written: bool,
-    /// No other task of the slot may run while this one does.
-    pub alone: bool,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub options: BTreeMap<String, String>,
-    /// Of each part; 0: no bound.
-    #[serde(default)]
-    pub size_bytes: u64,
-}
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -87,22 +67,6 @@ pub enum Error {
     Mount { name: String, problem: String },
 }
 
-impl GivenVolume {
-    pub fn from_pb(volume: pb::TaskVolume) -> Result<Self, String> {
-        let pb::TaskVolume { name, copy, written, alone, options, size_bytes } = volume;
-        let copy = copy.map(copy_from_pb).transpose()?;
-        Ok(Self { name, copy, written, alone, options, size_bytes })
-    }
-}
-
-fn copy_from_pb(copy: pb::PartCopy) -> Result<PartCopy, String> {
-    let pb::PartCopy { volume, volume_id, part, epoch } = copy;
-    if volume.contains(['/', '\0']) || volume.starts_with('.') {
-        return Err(format!("`{volume}` is no name of a volume"));
-    }
-    Ok(PartCopy { volume_id, part: part.parse()?, epoch, volume })
-}
-
 /// Where a volume is on this node.
 enum Place {
     /// Made with what the image has, if it is not there.
@@ -113,7 +77,7 @@ enum Place {
 
 /// The mount of a volume that a task names. Blocking.
 pub fn mount(
-    node: &Node,
+    volumes: &Volumes,
     assignment: &Assignment,
     name: &str,
     wanted: &WantedMount,
@@ -121,13 +85,13 @@ pub fn mount(
     let (target, ro) = (PathBuf::from(&wanted.target), wanted.read_only);
     let options = &assignment.spec.container.options;
     let how = options.volume_mounts.get(&wanted.target).cloned().unwrap_or_default();
-    let place = place(node, assignment, name)?;
+    let place = place(volumes, assignment, name)?;
     if !how.subpath.is_empty() {
         let (Place::Folder(volume) | Place::Mounted(volume)) = &place;
         let mounts = &assignment.spec.container.mounts;
         let number = mounts.iter().position(|mount| mount.target == wanted.target).unwrap_or(0);
         // Names of volumes have no colon.
-        let at = node.data.mounts(assignment.task).join(format!("{name}:{number}"));
+        let at = volumes.node.data.mounts(assignment.task).join(format!("{name}:{number}"));
         let mounted = match how.file_mode {
             0 => {
                 let user = assignment.spec.container.user.as_deref();
@@ -148,18 +112,18 @@ pub fn mount(
     })
 }
 
-fn place(node: &Node, assignment: &Assignment, name: &str) -> Result<Place, Error> {
+fn place(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<Place, Error> {
     let Some(given) = assignment.volumes.iter().find(|given| given.name == name) else {
-        return Ok(Place::Folder(node.data.volume(name)));
+        return Ok(Place::Folder(volumes.node.data.volume(name)));
     };
     let Some(copy) = &given.copy else {
-        return Ok(Place::Mounted(elsewhere::mount(node, assignment.task, given)?));
+        return Ok(Place::Mounted(elsewhere::mount(&volumes.node, assignment.task, given)?));
     };
-    let folder = node.data.part(copy);
+    let folder = volumes.node.data.part(copy);
     let kept = sized::kept(&folder, given.size_bytes);
     let missing = |folder: PathBuf| {
         let part = match copy.part {
-            PartName::Node(_) => node.name.clone(),
+            PartName::Node(_) => volumes.node.name.clone(),
             part => part.to_string(),
         };
         Error::Missing { part: format!("{name}/{part}"), folder }
@@ -167,7 +131,7 @@ fn place(node: &Node, assignment: &Assignment, name: &str) -> Result<Place, Erro
     if given.written && !kept.exists() {
         return Err(missing(kept));
     }
-    let claim = node.volumes.claims.claim(folder.clone(), assignment.task.0);
+    let claim = volumes.claims.claim(folder.clone(), assignment.task.0);
     let host_path = sized::open(&claim, given.size_bytes);
     let host_path = host_path.map_err(|source| Error::Folder { name: name.to_owned(), source })?;
     if given.written && !host_path.exists() {
@@ -177,11 +141,11 @@ fn place(node: &Node, assignment: &Assignment, name: &str) -> Result<Place, Erro
 }
 
 /// Where the data of a volume is that was prepared for a task.
-pub fn folder(node: &Node, assignment: &Assignment, name: &str) -> Result<PathBuf, Error> {
+pub fn folder(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<PathBuf, Error> {
     let is_it = |given: &&GivenVolume| given.name == name && given.copy.is_none();
     match assignment.volumes.iter().find(is_it) {
-        Some(given) => Ok(elsewhere::folder(&node.data, assignment.task, given)),
-        None => match place(node, assignment, name)? {
+        Some(given) => Ok(elsewhere::folder(&volumes.node.data, assignment.task, given)),
+        None => match place(volumes, assignment, name)? {
             Place::Folder(folder) | Place::Mounted(folder) => Ok(folder),
         },
     }

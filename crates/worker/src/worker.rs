@@ -10,17 +10,24 @@ use cluster_daemon::{OnError, Scope};
 use cluster_identity::TlsIdentity;
 use cluster_model::NodeDescription;
 use cluster_wire::object::description_to_pb;
+use tokio::sync::{Notify, watch};
 
 use crate::assignments::{Table, store};
+use crate::contact::SessionState;
 use crate::endpoints::Following;
+use crate::exec::Programs;
+use crate::images::KeptByServices;
 use crate::managers::Managers;
 use crate::managers::member::Member;
+use crate::managers::pulse::Pulse;
 use crate::managers::renewal;
 use crate::managers::session::Agent;
 use crate::managers::trust::Trust;
 use crate::node::data_dir::DataDir;
-use crate::node::{Node, Parts};
-use crate::task::{self, Tasks};
+use crate::node::health::Health;
+use crate::node::{Announced, Node, Parts};
+use crate::task::{self, Supervision, Tasks};
+use crate::volumes::Volumes;
 
 /// The task that fails with [`crate::managers::session::Removed`], and with nothing else.
 pub const SESSION: &str = "session";
@@ -37,6 +44,16 @@ pub struct Setup {
     pub parts: Parts,
 }
 
+/// What the loops that run beside the session need of a started worker.
+pub struct Worker {
+    pub node: Arc<Node>,
+    pub volumes: Arc<Volumes>,
+    pub session: watch::Receiver<SessionState>,
+    pub kept_images: Arc<KeptByServices>,
+    /// Of the loop that keeps the session.
+    pub pulse: Arc<Pulse>,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("taking over this node's containers")]
@@ -46,16 +63,32 @@ pub enum Error {
 }
 
 /// Starts the worker's tasks in `scope`; a failure that ends the worker fires [`Scope::failed`].
-pub async fn start(setup: Setup, scope: &Scope) -> Result<Arc<Node>, Error> {
+pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
     let Setup { data, tls, member, join, description, allowed_binds, parts } = setup;
-    let node_id = tls.identity().node_id.clone();
-    let node =
-        Node::new(node_id, member.name.clone(), member.boot, data.clone(), allowed_binds, parts);
-    node.address.send_replace(description.address.clone());
-    node.notices.send_replace(description.notices.clone());
-    let labels = description.told_labels();
-    node.labels.send_replace(labels.map(|(name, value)| (name.clone(), value.clone())).collect());
-    let node = Arc::new(node);
+    let labels = description.told_labels().map(|(name, value)| (name.clone(), value.clone()));
+    let node = Arc::new(Node {
+        id: tls.identity().node_id.clone(),
+        name: member.name.clone(),
+        boot: member.boot,
+        data: data.clone(),
+        allowed_binds,
+        parts,
+        health: Health::default(),
+        announced: Announced {
+            address: watch::Sender::new(description.address.clone()),
+            notices: watch::Sender::new(description.notices.clone()),
+            labels: watch::Sender::new(labels.collect()),
+            rekeyed: Notify::new(),
+        },
+    });
+    let shared = Arc::new(Supervision::new(&node));
+    let worker = Worker {
+        node: node.clone(),
+        volumes: shared.volumes.clone(),
+        session: shared.session.subscribe(),
+        kept_images: Arc::default(),
+        pulse: Arc::default(),
+    };
 
     let path = data.assignments();
     let table = cluster_daemon::blocking(move || load(&path));
@@ -66,7 +99,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Arc<Node>, Error> {
         let (balancers, network) = (node.parts.balancers.clone(), node.parts.network.clone());
         async move { following.run(balancers, network, path).await }
     });
-    let tasks = Tasks::adopt(node.clone(), scope.child("tasks"), &table).await?;
+    let tasks = Tasks::adopt(node.clone(), shared.clone(), scope.child("tasks"), &table).await?;
 
     let trust = Trust::new(tls.clone(), node.parts.balancers.clone());
     let managers = Arc::new(Managers::new(data.clone(), member, join));
@@ -76,8 +109,11 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Arc<Node>, Error> {
         renewal::run(tls.clone(), data.root().to_owned(), managers.clone(), trust.word()),
     );
     let agent = Agent {
-        last_word: tokio::time::Instant::now(),
-        node: node.clone(),
+        last_received: tokio::time::Instant::now(),
+        node,
+        shared,
+        kept_images: worker.kept_images.clone(),
+        pulse: worker.pulse.clone(),
         tls,
         trust,
         managers,
@@ -86,7 +122,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Arc<Node>, Error> {
         tasks,
         following,
         scope: scope.child("sessions"),
-        programs: Arc::new(scope.child("programs")),
+        programs: Arc::new(Programs::new(scope.child("programs"))),
     };
     scope.spawn(SESSION, OnError::Shutdown, async move {
         match agent.run().await {
@@ -94,7 +130,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Arc<Node>, Error> {
             Err(removed) => Err(removed),
         }
     });
-    Ok(node)
+    Ok(worker)
 }
 
 /// What cannot be read is set aside: the managers send it again, and until they do no container is

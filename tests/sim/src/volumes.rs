@@ -14,8 +14,8 @@ use cluster_daemon::lock;
 use cluster_model::volume::PartCopy;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::{Observed, State};
-use cluster_worker::node::Node;
 use cluster_worker::node::data_dir::DataDir;
+use cluster_worker::volumes::Volumes;
 use cluster_worker::volumes::holds::LABEL;
 use cluster_worker::volumes::work::Carrier;
 use serde::Deserialize;
@@ -39,14 +39,14 @@ impl Shelves {
 
 #[async_trait]
 impl Carrier for Shelves {
-    async fn carry(&self, node: &Node, item: &pb::SendPart) -> Result<(), String> {
+    async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), String> {
         let named = |copy: &Option<pb::PartCopy>| -> Result<PartCopy, String> {
             let pb::PartCopy { volume, volume_id, part, epoch } = copy.clone().ok_or("no copy")?;
             Ok(PartCopy { volume_id, part: part.parse()?, epoch, volume })
         };
-        let from = node.data.part(&named(&item.from)?);
+        let from = volumes.node.data.part(&named(&item.from)?);
         if item.last {
-            node.volumes.holds.idle(&from).await;
+            volumes.holds.idle(&from).await;
         }
         tokio::time::sleep(COPYING).await;
         let folders = lock(&self.0);

@@ -164,9 +164,9 @@ impl Program {
             allowed_binds: Vec::new(),
             parts: self.parts,
         };
-        let node = worker::start(setup, &scope).await?;
-        self.shelves.add(&node.id, &self.dir);
-        scope.spawn("volumes", OnError::Log, work::run(node, Arc::new(self.shelves)));
+        let worker = worker::start(setup, &scope).await?;
+        self.shelves.add(&worker.node.id, &self.dir);
+        scope.spawn("volumes", OnError::Log, work::run(worker.volumes, Arc::new(self.shelves)));
         Err(scope.failed().await.into())
     }
 

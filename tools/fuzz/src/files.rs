@@ -5,7 +5,7 @@ use std::fs;
 use cluster_identity::{Context, Identity};
 use cluster_model::TaskId;
 use cluster_worker::assignments::store;
-use cluster_worker::managers::contact::Contact;
+use cluster_worker::contact::Contact;
 use cluster_worker::managers::member::Member;
 use cluster_worker::node::data_dir::DataDir;
 use cluster_worker::task::record::Record;

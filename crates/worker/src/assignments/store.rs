@@ -11,9 +11,8 @@ use std::sync::Arc;
 use cluster_model::{Desired, ServiceId, TaskId, TaskSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::assignments::{Assignment, Stamp, Table};
+use crate::assignments::{Assignment, GivenVolume, Stamp, Table};
 use crate::node::durable;
-use crate::volumes::GivenVolume;
 
 const VERSION: u32 = 1;
 

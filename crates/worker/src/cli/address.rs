@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use cluster_daemon::{Backoff, blocking, systemd};
 use cluster_setup::address::towards;
+use tokio::sync::watch;
 
+use crate::contact::SessionState;
 use crate::managers::member::Member;
 use crate::node::Node;
 
@@ -38,13 +40,20 @@ pub(super) async fn first(managers: &[String]) -> IpAddr {
 
 /// Looks again whenever a session begins or ends, and now and then. Another address is told to this node's
 /// network at once and to the managers with the next hello.
-pub(super) async fn follow(node: Arc<Node>, mut known: IpAddr) {
-    let mut hearing = node.hearing.subscribe();
+pub(super) async fn follow(
+    node: Arc<Node>,
+    mut session: watch::Receiver<SessionState>,
+    mut known: IpAddr,
+) {
     loop {
-        let was_connected = hearing.borrow_and_update().connected;
+        let was_connected = session.borrow_and_update().connected;
         tokio::select! {
-            // Fails only without the node.
-            _ = hearing.wait_for(|now| now.connected != was_connected) => {}
+            changed = session.wait_for(|now| now.connected != was_connected) => {
+                if changed.is_err() {
+                    // The worker is ending.
+                    return;
+                }
+            }
             () = tokio::time::sleep(LOOK_PERIOD) => {}
         }
         let data = node.data.clone();
@@ -55,7 +64,7 @@ pub(super) async fn follow(node: Arc<Node>, mut known: IpAddr) {
             tracing::warn!(from = %known, to = %now, "this machine has another address");
             known = now;
             // First: the session ended because of it, and the next hello is about to be said.
-            node.address.send_replace(now.to_string());
+            node.announced.address.send_replace(now.to_string());
             node.parts.network.moved(now).await;
         }
     }

@@ -4,7 +4,9 @@
 use std::time::{Duration, SystemTime};
 
 use cluster_daemon::{blocking, chain};
+use tokio::sync::watch;
 
+use crate::contact::SessionState;
 use crate::node::{Node, key};
 
 const LOOK_PERIOD: Duration = Duration::from_secs(5);
@@ -12,14 +14,14 @@ const LOOK_PERIOD: Duration = Duration::from_secs(5);
 const NOTE_EVERY: u32 = 12;
 
 /// Makes a new key after each step back, once managers can tell others of it. Ends only where nothing is encrypted.
-pub(super) async fn follow(node: &Node) {
+pub(super) async fn follow(node: &Node, session: watch::Receiver<SessionState>) {
     let mut before = SystemTime::now();
     let mut looks = 0;
     while node.parts.network.encryption().is_some() {
         tokio::time::sleep(LOOK_PERIOD).await;
         let (now, data) = (SystemTime::now(), node.data.clone());
         if key::is_set_back(before, now) {
-            if !node.hearing.borrow().connected {
+            if !session.borrow().connected {
                 // Sessions with the old key go on; nobody would know the new one.
                 continue;
             }
@@ -29,7 +31,7 @@ pub(super) async fn follow(node: &Node) {
             match blocking(move || key::renew(&data)).await {
                 Ok(Ok(key)) => {
                     node.parts.network.rekey(key).await;
-                    node.rekeyed.notify_one();
+                    node.announced.rekeyed.notify_one();
                 }
                 Ok(Err(error)) => {
                     tracing::warn!(error = %chain(&error), "others may not hear this node in encrypted networks");

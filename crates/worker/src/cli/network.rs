@@ -10,8 +10,10 @@ use cluster_daemon::chain;
 use cluster_model::understanding::Encryption;
 use cluster_network::router::Encrypter;
 use cluster_network::{Bridge, BridgeConfig, Notice, Router, RouterConfig, router};
+use tokio::sync::watch;
 
 use super::{RunArgs, clock};
+use crate::contact::SessionState;
 use crate::node::data_dir::DataDir;
 use crate::node::host::Bridged;
 use crate::node::key;
@@ -167,7 +169,7 @@ impl Prepared {
     }
 
     /// Keeps networks as they must be, and the managers informed of what is wrong with them.
-    pub async fn look_after(self, node: Arc<Node>) {
+    pub async fn look_after(self, node: Arc<Node>, session: watch::Receiver<SessionState>) {
         let mut of_bridge = self.bridge.notices();
         let of_router = self.shared.as_ref().map(|shared| shared.router.notices());
         let tell = async {
@@ -186,7 +188,7 @@ impl Prepared {
                 if !goes_on {
                     return;
                 }
-                node.notices.send_replace(self.notices());
+                node.announced.notices.send_replace(self.notices());
             }
         };
         let route = async {
@@ -194,6 +196,12 @@ impl Prepared {
                 router.keep().await;
             }
         };
-        tokio::join!(self.bridge.keep(), route, self.traffic.keep(), tell, clock::follow(&node));
+        tokio::join!(
+            self.bridge.keep(),
+            route,
+            self.traffic.keep(),
+            tell,
+            clock::follow(&node, session)
+        );
     }
 }

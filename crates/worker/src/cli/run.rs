@@ -17,20 +17,22 @@ use cluster_image::{ImageStore, RegistryOptions};
 use cluster_model::validate;
 use cluster_runtime::embedded::cdi_folders;
 use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime};
+use tokio::sync::watch;
 
 use super::{RunArgs, address, network, resources};
+use crate::contact::SessionState;
 use crate::images::socket::Listening;
-use crate::images::{Logins, keep_room};
+use crate::images::{Logins, StoredImages, keep_room};
 use crate::managers::join;
 use crate::managers::member::Member;
+use crate::managers::pulse::Pulse;
 use crate::managers::session::Removed;
+use crate::node::Parts;
 use crate::node::data_dir::DataDir;
 use crate::node::describe;
 use crate::node::disk;
-use crate::node::host::StoredImages;
-use crate::node::{Node, Parts};
 use crate::volumes::sending::Rsync;
-use crate::worker::{self, Setup};
+use crate::worker::{self, Setup, Worker};
 use crate::{traffic, volumes};
 
 /// Little is computed here; more threads would only cost memory.
@@ -70,7 +72,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     tracing::info!(version = %build_info(), data_dir = %data.root().display(), "worker starting");
     let scope = Scope::root("worker");
     systemd::status("starting");
-    let (node, newcomer) = tokio::select! {
+    let (worker, newcomer) = tokio::select! {
         begun = begin(&args, data, &scope) => begun?,
         signal = signals.recv() => {
             tracing::info!(%signal, "stopping before the start was complete");
@@ -78,8 +80,8 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
             return Ok(());
         }
     };
-    scope.spawn("status", OnError::Log, tell(node.clone(), newcomer));
-    scope.spawn("watchdog", OnError::Log, watchdog(node.clone()));
+    scope.spawn("status", OnError::Log, report_status(worker.session.clone(), newcomer));
+    scope.spawn("watchdog", OnError::Log, watchdog(worker.pulse.clone()));
     let outcome = tokio::select! {
         signal = signals.recv() => {
             tracing::info!(%signal, "worker stopping; containers run on");
@@ -108,13 +110,12 @@ fn why(failure: Failure) -> anyhow::Error {
     }
 }
 
-/// Says that the worker is ready, and what it does from then on. A newcomer is ready once a manager has
-/// told it what to run; one that was here before cares for its containers with or without managers.
-async fn tell(node: Arc<Node>, newcomer: bool) {
-    let mut hearing = node.hearing.subscribe();
-    let (mut is_ready, mut told) = (false, None);
+/// Reports to systemd that the worker is ready, and its status from then on. A newcomer is ready once a manager has
+/// sent its assignments; one that was here before cares for its containers with or without managers.
+async fn report_status(mut session: watch::Receiver<SessionState>, newcomer: bool) {
+    let (mut is_ready, mut reported) = (false, None);
     loop {
-        let present = hearing.borrow_and_update().present;
+        let present = session.borrow_and_update().present;
         let words = match present {
             true => "in session with a manager",
             false => "no manager answers, trying again; containers run on",
@@ -122,27 +123,27 @@ async fn tell(node: Arc<Node>, newcomer: bool) {
         if !is_ready && (present || !newcomer) {
             systemd::ready(words);
             is_ready = true;
-        } else if told != Some(present) {
+        } else if reported != Some(present) {
             systemd::status(words);
         }
-        told = Some(present);
-        if hearing.changed().await.is_err() {
+        reported = Some(present);
+        if session.changed().await.is_err() {
             return;
         }
     }
 }
 
 /// Alive is a worker whose loop of sessions goes round.
-async fn watchdog(node: Arc<Node>) {
+async fn watchdog(pulse: Arc<Pulse>) {
     systemd::watchdog(|| {
-        let alive = node.pulse.age() < STUCK_AFTER;
+        let alive = pulse.age() < STUCK_AFTER;
         async move { alive }
     })
     .await;
 }
 
-/// Also says whether it is the first start of this node.
-async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(Arc<Node>, bool)> {
+/// Also returns whether it is the first start of this node.
+async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(Worker, bool)> {
     // Before anything is joined.
     let reserve = args.system_reserve.unwrap_or_default();
     let refused = |problem: String| anyhow::anyhow!(problem);
@@ -198,22 +199,25 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
         parts,
     };
     let (name, carrier) = (setup.member.name.clone(), Arc::new(Rsync::new(&setup.tls)));
-    let node = worker::start(setup, scope).await?;
-    scope.spawn("volumes", OnError::Log, volumes::work::run(node.clone(), carrier));
-    scope.spawn("data", OnError::Log, volumes::receiving::run(node.clone()));
-    scope.spawn("images", OnError::Log, keep_room(node.clone(), args.image_disk_limit));
-    scope.spawn("disk", OnError::Log, disk::watch(node.clone()));
-    scope.spawn("network", OnError::Log, network.look_after(node.clone()));
+    let worker = worker::start(setup, scope).await?;
+    let Worker { node, volumes, session, kept_images, .. } = &worker;
+    scope.spawn("volumes", OnError::Log, volumes::work::run(volumes.clone(), carrier));
+    scope.spawn("data", OnError::Log, volumes::receiving::run(volumes.clone()));
+    let room = keep_room(node.clone(), kept_images.clone(), args.image_disk_limit);
+    scope.spawn("images", OnError::Log, room);
+    scope.spawn("disk", OnError::Log, {
+        let node = node.clone();
+        async move { disk::watch(node.data.root(), &node.health).await }
+    });
+    scope.spawn("network", OnError::Log, network.look_after(node.clone(), session.clone()));
     if args.advertise.is_none() {
-        scope.spawn("address", OnError::Log, address::follow(node.clone(), advertise));
+        let follow = address::follow(node.clone(), session.clone(), advertise);
+        scope.spawn("address", OnError::Log, follow);
     }
-    scope.spawn(
-        "devices",
-        OnError::Log,
-        describe::follow_devices(node.clone(), cdi_folders(), own),
-    );
+    let devices = describe::follow_devices(node.announced.labels.clone(), cdi_folders(), own);
+    scope.spawn("devices", OnError::Log, devices);
     tracing::info!(node_id, name, address = %advertise, "ready");
-    Ok((node, newcomer))
+    Ok((worker, newcomer))
 }
 
 /// The kept identity, or a new one from a first join; counts this start.

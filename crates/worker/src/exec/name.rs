@@ -9,8 +9,7 @@ use cluster_pb::control::v1::exec_response::Item as Tell;
 use cluster_pb::control::v1::{AddressTried, ExecEnded, NameTried, TryName};
 
 use super::{Left, User};
-use crate::node::Node;
-use crate::task::supervisor::container_id;
+use crate::node::{Node, container_id};
 
 /// Fails when the user has left.
 pub async fn run(

@@ -21,8 +21,7 @@ use tonic::Streaming;
 
 use super::toolbox::{self, Toolbox};
 use super::{Left, User, next};
-use crate::node::Node;
-use crate::task::supervisor::container_id;
+use crate::node::{Node, container_id};
 
 /// Bytes of input that may wait for the program.
 const INPUT_MAX: usize = 256 * 1024;

@@ -17,8 +17,7 @@ use tokio::sync::watch;
 
 use super::User;
 use super::program::{refused, variable};
-use crate::node::Node;
-use crate::task::supervisor::container_id;
+use crate::node::{Node, container_id};
 
 /// Names of these containers begin so; no task's does.
 const PREFIX: &str = "toolbox-";

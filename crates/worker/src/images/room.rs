@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use cluster_daemon::chain;
 use cluster_image::{Digest, Keep};
+use cluster_pb::dispatcher::v1::KeptImages;
 use serde::Deserialize;
+use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, timeout};
 
-use super::Stored;
-use crate::node::Node;
 use crate::node::data_dir::DataDir;
+use crate::node::{Node, Stored};
 
 /// How often the disk is looked at.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -21,21 +22,29 @@ const MORE: u64 = 5;
 /// How long a manager may take to say which images services need.
 const KEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The images that revisions of services name. The session requests them from its manager when the disk gets full.
+#[derive(Default)]
+pub struct KeptByServices {
+    pub wanted: Notify,
+    pub received: watch::Sender<KeptImages>,
+}
+
 /// Removes unused images while the disk is fuller than `limit` percent. Never ends.
-pub async fn keep_room(node: Arc<Node>, limit: u8) {
+pub async fn keep_room(node: Arc<Node>, kept: Arc<KeptByServices>, limit: u8) {
     let Some(stored) = node.parts.images.stored() else { return };
     let mut tick = tokio::time::interval(PERIOD);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        if let Err(error) = make_room(&node, stored, limit).await {
+        if let Err(error) = make_room(&node.data, &kept, stored, limit).await {
             tracing::warn!(error = chain(&error), "no room is made on the disk");
         }
     }
 }
 
 async fn make_room(
-    node: &Node,
+    data: &DataDir,
+    by_services: &KeptByServices,
     Stored { store, .. }: Stored<'_>,
     limit: u8,
 ) -> Result<(), cluster_image::Error> {
@@ -45,15 +54,15 @@ async fn make_room(
     if limit >= 100 || space.free >= percent(free) {
         return Ok(());
     }
-    let mut kept = node.kept_images.told.subscribe();
-    node.kept_images.wanted.notify_one();
+    let mut kept = by_services.received.subscribe();
+    by_services.wanted.notify_one();
     if timeout(KEPT_TIMEOUT, kept.changed()).await.is_err() {
         tracing::warn!("the disk gets full; no manager says which images may go");
         return Ok(());
     }
-    let said = kept.borrow().clone();
-    let needed = super::keep(node, &said).await;
-    // Whoever loaded an archive may be the only one who has it.
+    let kept = kept.borrow().clone();
+    let needed = super::keep(data, &kept).await;
+    // A loaded archive may be the only copy of its image.
     let needed = Keep { loaded: true, ..needed };
     let freed = store.make_room(needed, percent((free + MORE).min(100))).await?;
     if freed.bytes > 0 {

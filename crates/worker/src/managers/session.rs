@@ -7,7 +7,7 @@
 //!
 //! *Guarantees*: assignments are on disk before anybody acts on them. Nothing here ends a container
 //! because a manager is silent: the supervisors of tasks that want that do (see
-//! [`crate::managers::contact`]).
+//! [`crate::contact`]).
 //!
 //! *On failure*: a manager that is gone closes the connection or stops answering pings; both end
 //! the session within two seconds, and later where sessions keep ending that way: the managers may
@@ -15,6 +15,7 @@
 
 mod assigning;
 mod ended;
+mod exchange;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,31 +25,27 @@ use cluster_identity::{ChannelOptions, ConnectError, Patience, TlsClient, TlsIde
 use cluster_model::understanding::UNDERSTANDS;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
-use cluster_pb::dispatcher::v1::manager_message::Item as Heard;
-use cluster_pb::dispatcher::v1::worker_message::Item as Said;
+use cluster_pb::dispatcher::v1::worker_message::Item as Sent;
 use cluster_pb::types::v1::NodeDescription;
 use cluster_wire::Code;
 use cluster_wire::error::code_of;
-use rand::Rng;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
 
-use crate::assignments::{Intake, Table};
-use crate::endpoints::{Following, Told};
-use crate::exec;
-use crate::images;
-use crate::logs::Requests;
+use crate::assignments::Table;
+use crate::endpoints::Following;
+use crate::images::KeptByServices;
 use crate::managers::Managers;
-use crate::managers::contact::{Beats, Moment};
-use crate::managers::pulse;
+use crate::managers::image_requests::ImageRequests;
+use crate::managers::pulse::Pulse;
 use crate::managers::trust::Trust;
 use crate::node::Node;
-use crate::report::Reporting;
-use crate::task::Tasks;
+use crate::task::{Supervision, Tasks};
+use crate::{exec, logs};
 
-use ended::{Ended, complain, from_status};
+use ended::{Ended, from_status, log_end};
+use exchange::{Handlers, Outgoing};
 
 /// Messages that may wait for the connection; more means that the manager does not read.
 const OUTGOING_MAX: usize = 64;
@@ -64,16 +61,10 @@ const OPEN_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// may not have heard of the last heartbeat.
 const PING_PERIOD: Duration = Duration::from_millis(1100);
 const PING_TIMEOUT: Duration = Duration::from_millis(600);
-/// Until the manager says otherwise.
-const HEARTBEAT_PERIOD: Duration = Duration::from_secs(1);
 /// How long containers may take to stop when the node was removed.
 const LEAVE_MAX: Duration = Duration::from_secs(60);
-/// A session is so old before it is given up to tell of news of this node.
-const NOTICE_PAUSE: Duration = Duration::from_secs(5);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// How long after assignments could not be written down it is tried again.
-const WRITE_RETRY: Duration = Duration::from_secs(1);
 
 /// This node is no longer a member.
 #[derive(Debug, thiserror::Error)]
@@ -86,6 +77,9 @@ pub struct Removed;
 /// Everything a session works on; outlives sessions.
 pub struct Agent {
     pub node: Arc<Node>,
+    pub shared: Arc<Supervision>,
+    pub kept_images: Arc<KeptByServices>,
+    pub pulse: Arc<Pulse>,
     pub tls: TlsIdentity,
     pub trust: Trust,
     pub managers: Arc<Managers>,
@@ -94,10 +88,9 @@ pub struct Agent {
     pub tasks: Tasks,
     pub following: Arc<Following>,
     pub scope: Scope,
-    /// What users run in tasks, which outlasts a session.
-    pub programs: Arc<Scope>,
+    pub programs: Arc<exec::Programs>,
     /// When a manager said something last in the present session, or that session began.
-    pub last_word: Instant,
+    pub last_received: Instant,
 }
 
 impl Agent {
@@ -107,15 +100,15 @@ impl Agent {
         let mut patience = Patience::default();
         let mut failures = 0u32;
         loop {
-            self.node.pulse.beat();
+            self.pulse.beat();
             let address = self.managers.next();
             let begun = Instant::now();
-            self.last_word = begun;
+            self.last_received = begun;
             let ended = self.session(&address, patience, &mut failures).await;
-            let was_connected = self.node.hearing.borrow().connected;
-            self.node.hearing.send_modify(|hearing| {
-                hearing.connected = false;
-                hearing.present = false;
+            let was_connected = self.shared.session.borrow().connected;
+            self.shared.session.send_modify(|session| {
+                session.connected = false;
+                session.present = false;
             });
             if let Ended::Status(status) = &ended
                 && code_of(status) == Some(Code::Removed)
@@ -126,7 +119,7 @@ impl Agent {
             if matches!(ended, Ended::Connect(ConnectError::RefusedDates { .. })) {
                 self.trust.refused();
             }
-            let timed_out = ended.is_silence(self.last_word.elapsed());
+            let timed_out = ended.is_silence(self.last_received.elapsed());
             if matches!(ended, Ended::Noticed) {
                 continue;
             }
@@ -135,7 +128,7 @@ impl Agent {
                 backoff.reset();
             }
             failures += 1;
-            complain(&address, failures, &ended);
+            log_end(&address, failures, &ended);
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
@@ -146,7 +139,7 @@ impl Agent {
         self.tasks.follow(&Table::default()).await;
         let begun = Instant::now();
         while self.tasks.count() > 0 && begun.elapsed() < LEAVE_MAX {
-            self.node.pulse.beat();
+            self.pulse.beat();
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -165,9 +158,9 @@ impl Agent {
         };
         let (sender, receiver) = mpsc::channel(OUTGOING_MAX);
         let out = Outgoing(sender);
-        self.description.address.clone_from(&self.node.address.borrow());
-        self.description.notices.clone_from(&self.node.notices.borrow());
-        self.description.labels.clone_from(&self.node.labels.borrow());
+        self.description.address.clone_from(&self.node.announced.address.borrow());
+        self.description.notices.clone_from(&self.node.announced.notices.borrow());
+        self.description.labels.clone_from(&self.node.announced.labels.borrow());
         let description = Some(self.description.clone());
         let knows_image_requests = self.node.parts.images.stored().is_some();
         let hello = pb::Hello {
@@ -183,7 +176,7 @@ impl Agent {
                 by_kernel: encryption.by_kernel,
             }),
         };
-        if let Err(ended) = out.say(Said::Hello(hello)) {
+        if let Err(ended) = out.send(Sent::Hello(hello)) {
             return ended;
         }
         let mut client =
@@ -199,179 +192,14 @@ impl Agent {
         *failures = 0;
         let scope = self.scope.child("session");
         let turn = scope.child("images");
-        let images = images::Requests::new(self.node.clone(), channel, turn);
-        let requests = Requests::new(&self.node, tls.clone(), address, scope);
-        let host = exec::Host::new(&self.node, tls, address, &self.programs);
-        match self.talk(inbound, out, requests, images, host).await {
+        let handlers = Handlers {
+            images: ImageRequests::new(self.node.clone(), channel, turn),
+            logs: logs::Requests::new(&self.node, tls.clone(), address, scope),
+            exec: exec::Host::new(&self.node, tls, address, &self.programs),
+        };
+        match self.exchange(inbound, out, handlers).await {
             Ok(never) => match never {},
             Err(ended) => ended,
         }
     }
-
-    async fn talk(
-        &mut self,
-        mut inbound: Streaming<pb::ManagerMessage>,
-        out: Outgoing,
-        mut requests: Requests,
-        mut images: images::Requests,
-        host: exec::Host,
-    ) -> Result<std::convert::Infallible, Ended> {
-        let node = self.node.clone();
-        let mut reporting = Reporting::begin(&node.outbox);
-        let mut followed = self.following.followed();
-        followed.mark_changed();
-        let mut intake = Intake::default();
-        // What could not be written down yet, and when it is tried again.
-        let mut unwritten: Option<Table> = None;
-        let mut write_at = Instant::now();
-        let mut told = Told::default();
-        let mut beats = Beats::default();
-        let mut period = HEARTBEAT_PERIOD;
-        // At once: a welcome says only that the manager listens, an answered heartbeat that it is
-        // in touch with the leader.
-        let mut beat = Instant::now();
-        let mut pulse = tokio::time::interval(pulse::PERIOD);
-        pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let noticed = noticed(&node, self.description.clone());
-        tokio::pin!(noticed);
-        loop {
-            node.pulse.beat();
-            tokio::select! {
-                _ = pulse.tick() => {}
-                () = &mut noticed => return Err(Ended::Noticed),
-                heard = inbound.message() => {
-                    let heard = heard.map_err(from_status)?.ok_or(Ended::Closed)?;
-                    self.last_word = Instant::now();
-                    match heard.item {
-                        Some(Heard::Welcome(welcome)) => {
-                            self.trust.take_date(welcome.now_ms);
-                            period = Duration::from_millis(welcome.heartbeat_period_ms)
-                                .clamp(Duration::from_millis(50), Duration::from_secs(60));
-                            beat = beat.min(Instant::now() + jittered(period));
-                            tracing::debug!(session_id = welcome.session_id, ?period, "welcome");
-                        }
-                        Some(Heard::Assignments(message)) => {
-                            let base = unwritten.as_ref().unwrap_or(&self.table);
-                            let accepted = intake.accept(base, message);
-                            self.reject(intake.take_unreadable());
-                            if let Some(table) = accepted.map_err(Ended::Assignments)? {
-                                unwritten = self.take_assignments(table).await?;
-                                write_at = Instant::now() + WRITE_RETRY;
-                                if unwritten.is_some() {
-                                    // The managers shall know at once.
-                                    beat = Instant::now();
-                                }
-                            }
-                        }
-                        Some(Heard::Reported(reported)) => {
-                            reporting.acknowledged(reported.sequence);
-                        }
-                        Some(Heard::Endpoints(message)) => {
-                            let whole = told.accept(message).map_err(Ended::Endpoints)?;
-                            if let Some(picture) = whole {
-                                self.following.want(picture);
-                            }
-                        }
-                        Some(Heard::Withdrawn(withdrawn)) => {
-                            node.hearing.send_modify(|hearing| {
-                                hearing.withdrawn = hearing.withdrawn.max(withdrawn.version);
-                            });
-                        }
-                        Some(Heard::LogRequest(request)) => requests.take(request),
-                        Some(Heard::ImageRequest(request)) => images.take(request),
-                        Some(Heard::ExecOffer(offer)) => host.take(offer),
-                        Some(Heard::TaskFile(file)) => node.files.take(file),
-                        Some(Heard::VolumeWork(work)) => node.volumes.follow(work),
-                        Some(Heard::Logins(logins)) => node.parts.images.log_in(logins),
-                        Some(Heard::KeptImages(kept)) => {
-                            node.kept_images.told.send_replace(kept);
-                        }
-                        Some(Heard::Trust(trust)) => self.trust.take(trust).await,
-                        Some(Heard::Managers(managers)) => self.managers.learn(managers.addresses),
-                        Some(Heard::Heard(answer)) => {
-                            self.take_answer(beats.answered(answer.sequence));
-                        }
-                        // A newer manager may say what we do not know.
-                        None => {}
-                    }
-                }
-                () = tokio::time::sleep_until(write_at), if unwritten.is_some() => {
-                    if let Some(table) = unwritten.take() {
-                        unwritten = self.take_assignments(table).await?;
-                    }
-                    write_at = Instant::now() + WRITE_RETRY;
-                }
-                report = reporting.next() => out.say(Said::Report(report))?,
-                Some(reply) = images.answered.recv() => out.say(Said::ImageReply(reply))?,
-                () = node.volumes.news.notified() => {
-                    if let Some(report) = node.volumes.report() {
-                        out.say(Said::VolumeReport(report))?;
-                    }
-                }
-                () = node.kept_images.wanted.notified() => {
-                    out.say(Said::KeptImagesWanted(pb::KeptImagesWanted {}))?;
-                }
-                () = tokio::time::sleep_until(beat) => {
-                    let sequence = beats.next(Moment::now());
-                    out.say(heartbeat(&node, sequence))?;
-                    beat = Instant::now() + jittered(period);
-                }
-                changed = followed.changed() => {
-                    changed.map_err(|_| Ended::Interrupted)?;
-                    let endpoints_version = *followed.borrow_and_update();
-                    if endpoints_version > 0 {
-                        out.say(Said::Acknowledge(pb::Acknowledge { endpoints_version }))?;
-                    }
-                }
-            }
-        }
-    }
-
-    /// A manager has heard what was sent at this moment. Written down beside the session, which
-    /// shall not wait for a disk, and only where it may matter: for a task that ends by itself.
-    fn take_answer(&self, sent: Option<Moment>) {
-        let Some(sent) = sent else { return };
-        self.node.contact.heard(sent);
-        let matters = || self.table.tasks.values().any(|task| task.stop_after_ms > 0);
-        if self.node.contact.is_unkept() && matters() {
-            let node = self.node.clone();
-            tokio::spawn(cluster_daemon::blocking(move || node.contact.keep()));
-        }
-    }
-}
-
-/// Resolves when address, key, notices or labels are others than those that were told.
-async fn noticed(node: &Node, told: NodeDescription) {
-    tokio::time::sleep(NOTICE_PAUSE).await;
-    let (mut notices, mut labels) = (node.notices.subscribe(), node.labels.subscribe());
-    let mut address = node.address.subscribe();
-    // They fail only without the node.
-    tokio::select! {
-        _ = address.wait_for(|now| *now != told.address) => {}
-        _ = notices.wait_for(|now| *now != told.notices) => {}
-        _ = labels.wait_for(|now| *now != told.labels) => {}
-        () = node.rekeyed.notified() => {}
-    }
-}
-
-fn heartbeat(node: &Node, sequence: u64) -> Said {
-    let trouble = node.health.trouble().unwrap_or_default();
-    Said::Heartbeat(pb::Heartbeat { trouble, sequence })
-}
-
-struct Outgoing(mpsc::Sender<pb::WorkerMessage>);
-
-impl Outgoing {
-    fn say(&self, item: Said) -> Result<(), Ended> {
-        let sent = self.0.try_send(pb::WorkerMessage { item: Some(item) });
-        sent.map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => Ended::Stuck,
-            mpsc::error::TrySendError::Closed(_) => Ended::Closed,
-        })
-    }
-}
-
-/// Up to a tenth early, so that workers that began together spread out.
-fn jittered(period: Duration) -> Duration {
-    period.mul_f64(rand::rng().random_range(0.9..=1.0))
 }

@@ -9,7 +9,7 @@ use cluster_identity::{TlsIdentity, now_unix};
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::watch;
 
-use crate::managers::contact::Moment;
+use crate::contact::Moment;
 use crate::node::Balancers;
 
 /// Clocks that differ by less are nothing to speak of.

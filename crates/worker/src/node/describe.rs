@@ -1,17 +1,15 @@
-//! What this machine tells of itself in its hello.
+//! What this machine reports about itself in its hello.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_image::Platform;
 use cluster_model::NodeDescription;
 use cluster_model::spec::Resources;
-
-use crate::node::Node;
+use tokio::sync::watch;
 
 /// Everything that is found out rather than configured.
 pub fn capacity() -> Resources {
@@ -48,7 +46,11 @@ pub fn device_labels(folders: &[PathBuf]) -> BTreeMap<String, String> {
 
 /// Keeps the node's labels up to date: vendors' services write their files at any time, after a boot often later than
 /// the worker starts. `own` are labels that stay.
-pub async fn follow_devices(node: Arc<Node>, folders: Vec<PathBuf>, own: BTreeMap<String, String>) {
+pub async fn follow_devices(
+    announced: watch::Sender<BTreeMap<String, String>>,
+    folders: Vec<PathBuf>,
+    own: BTreeMap<String, String>,
+) {
     let mut before = None;
     loop {
         tokio::time::sleep(DEVICES_PERIOD).await;
@@ -57,7 +59,7 @@ pub async fn follow_devices(node: Arc<Node>, folders: Vec<PathBuf>, own: BTreeMa
         // A file may be half written: what is seen twice counts.
         if let Some(devices) = seen.clone().filter(|_| seen == before) {
             let labels: BTreeMap<_, _> = devices.into_iter().chain(own.clone()).collect();
-            node.labels.send_if_modified(|known| {
+            announced.send_if_modified(|known| {
                 let is_new = *known != labels;
                 *known = labels;
                 is_new

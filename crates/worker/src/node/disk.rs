@@ -2,13 +2,12 @@
 //! there meanwhile is the node's failure, not the task's.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 use tokio::time::MissedTickBehavior;
 
-use crate::node::Node;
+use super::health::Health;
 
 const PERIOD: Duration = Duration::from_secs(5);
 /// Less than this is no room, or less than a hundredth of a small disk.
@@ -52,14 +51,13 @@ pub fn is_full(folder: &Path) -> bool {
 }
 
 /// Keeps the node's health informed. Never ends.
-pub async fn watch(node: Arc<Node>) {
-    let folder = node.data.root().to_owned();
+pub async fn watch(folder: &Path, health: &Health) {
     let mut tick = tokio::time::interval(PERIOD);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut little = false;
     loop {
         tick.tick().await;
-        let asked = folder.clone();
+        let asked = folder.to_owned();
         let Ok(Some(room)) = cluster_daemon::blocking(move || Room::of(&asked)).await else {
             continue;
         };
@@ -68,12 +66,12 @@ pub async fn watch(node: Arc<Node>) {
             little = is_little;
             tracing::warn!(free = room.free, little, "room on the disk");
         }
-        let told = || match room.takes_files {
+        let detail = || match room.takes_files {
             true => format!("{} MiB are free", room.free >> 20),
             false => "it has no room for more files".to_owned(),
         };
-        node.health.disk(
-            little.then(|| format!("the disk with {} is full: {}", folder.display(), told())),
+        health.disk(
+            little.then(|| format!("the disk with {} is full: {}", folder.display(), detail())),
         );
     }
 }

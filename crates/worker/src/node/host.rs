@@ -1,4 +1,4 @@
-//! The real machine behind the seams of [`crate::node`]: image store, bridge, routing mesh.
+//! The real bridge and routing mesh as parts of a node.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -7,43 +7,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use cluster_daemon::chain;
-use cluster_image::{Image, ImageStore, Progress, PullPolicy, Reference, RegistryOptions};
 use cluster_network::mesh::{HostPort, HostPortError, Mesh};
 use cluster_network::{Attachment, Bridge, Endpoints, Listeners};
-use cluster_pb::dispatcher::v1 as pb;
-use tokio::sync::watch;
 
-use crate::images::{Logins, Stored};
-use crate::node::{Attached, Balancers, Images, Network, NetworkError, Place};
-
-/// The image store and how registries are reached.
-pub struct StoredImages {
-    pub store: ImageStore,
-    pub registries: RegistryOptions,
-    pub logins: Logins,
-}
-
-#[async_trait]
-impl Images for StoredImages {
-    async fn ensure(
-        &self,
-        reference: &Reference,
-        progress: watch::Sender<Progress>,
-    ) -> Result<Image, cluster_image::Error> {
-        let login = self.logins.for_image(reference);
-        self.store
-            .ensure(reference, PullPolicy::Missing, &self.registries, login, Some(progress))
-            .await
-    }
-
-    fn stored(&self) -> Option<Stored<'_>> {
-        Some(Stored { store: &self.store, registries: &self.registries })
-    }
-
-    fn log_in(&self, logins: pb::Logins) {
-        self.logins.take(logins);
-    }
-}
+use crate::node::{Attached, Balancers, Network, NetworkError, Place};
 
 /// Containers on this machine's bridge.
 pub struct Bridged(pub Bridge);

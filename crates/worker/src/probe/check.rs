@@ -3,6 +3,7 @@
 //! *Guarantees*: over after `timeout`; what a command forked is gone by then, or killed then.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::chain;
@@ -14,10 +15,15 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 
 use crate::node::Node;
-use crate::task::container::SHELL_LABEL;
+use crate::secrets::Secrets;
 
+/// The label of a container with its image's SHELL as a JSON list, if it has one.
+pub const SHELL_LABEL: &str = "cluster.shell";
+/// Commands that are being started at once; how many run is bounded by the tasks.
+const STARTING_MAX: usize = 8;
 /// Output of a command that is kept, of each stream.
 const OUTPUT_BYTES_MAX: usize = 4096;
 /// Characters of it that people see.
@@ -28,6 +34,20 @@ const REST_MAX: Duration = Duration::from_millis(200);
 /// The runtime may take so long to start a command before nobody waits for it any more; well before
 /// that the node says that its runtime does not answer.
 const START_MAX: Duration = Duration::from_secs(60);
+
+/// What the checks of all tasks share.
+pub struct Checker {
+    node: Arc<Node>,
+    /// To mask them in the output of commands.
+    secrets: Arc<Secrets>,
+    starting: Semaphore,
+}
+
+impl Checker {
+    pub fn new(node: Arc<Node>, secrets: Arc<Secrets>) -> Self {
+        Self { node, secrets, starting: Semaphore::new(STARTING_MAX) }
+    }
+}
 
 /// Why a check did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,12 +60,13 @@ pub enum Fault {
 
 /// Makes one check; an error says what was wrong.
 pub async fn run(
-    node: &Node,
+    checker: &Checker,
     id: &ContainerId,
     ip: Option<Ipv4Addr>,
     check: &Check,
     timeout: Duration,
 ) -> Result<(), Fault> {
+    let node = &checker.node;
     let address = |port: u16| match ip {
         Some(ip) => Ok(SocketAddr::from((ip, port))),
         None => Err(Fault::Container(
@@ -57,14 +78,14 @@ pub async fn run(
             let command = &in_shell(node, id, command).await;
             let what = command.first().cloned().unwrap_or_default();
             // Neither waiting for its turn nor a slow runtime is the container's fault.
-            let session = match start(node, id, command).await {
+            let session = match start(checker, id, command).await {
                 Ok(session) => session,
                 Err(Fault::Container(why)) => {
                     return Err(Fault::Container(format!("{what}: {why}")));
                 }
                 Err(Fault::Node(why)) => return Err(Fault::Node(format!("{what}: {why}"))),
             };
-            (what, tokio::time::timeout(timeout, exec(node, session)).await)
+            (what, tokio::time::timeout(timeout, exec(&checker.secrets, session)).await)
         }
         Check::Http { port, path } => {
             let address = address(*port)?;
@@ -117,9 +138,14 @@ fn shell_line(command: &[String]) -> Option<&str> {
     }
 }
 
-async fn start(node: &Node, id: &ContainerId, command: &[String]) -> Result<ExecSession, Fault> {
+async fn start(
+    checker: &Checker,
+    id: &ContainerId,
+    command: &[String],
+) -> Result<ExecSession, Fault> {
+    let node = &checker.node;
     // Never closed.
-    let _place = node.probing.acquire().await.ok();
+    let _place = checker.starting.acquire().await.ok();
     let spec = ExecSpec { whole: true, ..ExecSpec::new(command.iter().cloned()) };
     let starting = tokio::time::timeout(START_MAX, node.parts.runtime.exec(id, spec));
     match node.health.watch(format!("start of a probe in {id}"), starting).await {
@@ -131,7 +157,7 @@ async fn start(node: &Node, id: &ContainerId, command: &[String]) -> Result<Exec
 }
 
 /// Dropping this kills the command and whatever it forked.
-async fn exec(node: &Node, session: ExecSession) -> Result<(), Fault> {
+async fn exec(secrets: &Secrets, session: ExecSession) -> Result<(), Fault> {
     let ExecSession { stdout, stderr, mut exit, .. } = session;
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let ended = {
@@ -155,7 +181,7 @@ async fn exec(node: &Node, session: ExecSession) -> Result<(), Fault> {
         (None, None) => return Err(Fault::Node("ended with an unknown code".to_owned())),
     };
     out.extend_from_slice(&err);
-    match shown(&node.files.without_secrets(&out)) {
+    match shown(&secrets.redact(&out)) {
         text if text.is_empty() => Err(Fault::Container(how)),
         text => Err(Fault::Container(format!("{how}: {text}"))),
     }

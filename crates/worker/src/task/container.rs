@@ -13,13 +13,14 @@ use cluster_network::names::hostname;
 use cluster_runtime::{ContainerId, ContainerSpec, ImageRoot, Limits, Mount};
 
 use crate::assignments::Assignment;
-use crate::files;
 use crate::node::durable::{self, at};
 use crate::node::{Attached, Node};
+use crate::probe::check::SHELL_LABEL;
 use crate::probe::plan;
+use crate::secrets::{self, Secrets};
 use crate::task::{names, options};
-use crate::volumes;
 use crate::volumes::holds::{self, Held};
+use crate::volumes::{self, Volumes};
 
 /// Labels that a later start of the worker reads.
 pub const SERVICE_LABEL: &str = "cluster.service-name";
@@ -27,8 +28,6 @@ pub const SLOT_LABEL: &str = "cluster.slot";
 pub const STOP_SIGNAL_LABEL: &str = "cluster.stop-signal";
 pub const GRACE_LABEL: &str = "cluster.stop-grace-ms";
 pub const EXPOSED_LABEL: &str = "cluster.exposed-ports";
-/// The image's SHELL as a JSON list, if it has one.
-pub const SHELL_LABEL: &str = "cluster.shell";
 /// The image's stop signal, if nobody knows it.
 pub const UNKNOWN_SIGNAL_LABEL: &str = "cluster.unknown-stop-signal";
 /// Least that the kernel can enforce.
@@ -61,7 +60,7 @@ pub enum Error {
     #[error(transparent)]
     Options(#[from] options::Error),
     #[error(transparent)]
-    Files(#[from] files::Error),
+    Secrets(#[from] secrets::mounts::Error),
     #[error(transparent)]
     Volumes(#[from] volumes::Error),
     #[error(transparent)]
@@ -71,6 +70,8 @@ pub enum Error {
 /// Builds the container's spec and writes its files. Blocking.
 pub fn build(
     node: &Node,
+    volumes: &Volumes,
+    secrets: &Secrets,
     assignment: &Assignment,
     image: &Image,
     attached: &Attached,
@@ -103,7 +104,7 @@ pub fn build(
     label(&mut spec, assignment, image, Held::of(&node.data, assignment));
     spec.mounts = own_files(node, assignment, &hostname, attached)?;
     for mount in &wanted.mounts {
-        let made = user_mount(node, assignment, mount)?;
+        let made = user_mount(node, volumes, secrets, assignment, mount)?;
         if let (Mount::Bind { source, .. }, MountKind::Bind { .. }) = (&made, &mount.kind)
             && !node.allowed_binds.is_empty()
         {
@@ -114,7 +115,7 @@ pub fn build(
     }
     spec.mounts.extend(options::tmpfs(&wanted.options));
     // Last: they may be inside of what the user mounts.
-    let given = node.files.write(&node.data, assignment)?;
+    let given = secrets::mounts::write(secrets, &node.data, assignment)?;
     spec.mounts.extend(given.mounts);
     spec.options.secret_env = given.variables;
     spec.hostname = Some(hostname);
@@ -202,7 +203,13 @@ fn limits(wanted: Resources, more: &ContainerOptions) -> Limits {
     }
 }
 
-fn user_mount(node: &Node, assignment: &Assignment, wanted: &WantedMount) -> Result<Mount, Error> {
+fn user_mount(
+    node: &Node,
+    volumes: &Volumes,
+    secrets: &Secrets,
+    assignment: &Assignment,
+    wanted: &WantedMount,
+) -> Result<Mount, Error> {
     let target = PathBuf::from(&wanted.target);
     let ro = wanted.read_only;
     Ok(match &wanted.kind {
@@ -220,9 +227,9 @@ fn user_mount(node: &Node, assignment: &Assignment, wanted: &WantedMount) -> Res
             let source = bind_source(node, &wanted.target, source)?;
             Mount::Bind { source, target, ro }
         }
-        MountKind::Volume { name } => volumes::mount(node, assignment, name, wanted)?,
+        MountKind::Volume { name } => volumes::mount(volumes, assignment, name, wanted)?,
         MountKind::Tmpfs { size_bytes } => {
-            match node.files.folder(&node.data, assignment, wanted)? {
+            match secrets::mounts::tmpfs_folder(secrets, &node.data, assignment, wanted)? {
                 Some(source) => Mount::Bind { source, target, ro },
                 None => Mount::Tmpfs {
                     target,

@@ -26,9 +26,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::assignments::Assignment;
-use crate::node::{Attached, Node};
+use crate::node::{Attached, Node, container_id};
 use crate::probe::{Probing, Standing};
 use crate::report::Urgency;
+use crate::task::Supervision;
 use crate::task::ending::Ending;
 use crate::task::machine::{self, Action, Container, Facts, Goal, Stopping};
 use crate::task::record::Record;
@@ -56,6 +57,7 @@ pub struct Found {
 
 pub struct Supervisor {
     node: Arc<Node>,
+    shared: Arc<Supervision>,
     task: TaskId,
     id: ContainerId,
     wanted: watch::Receiver<WantedTask>,
@@ -96,6 +98,7 @@ pub struct Supervisor {
 impl Supervisor {
     pub fn new(
         node: Arc<Node>,
+        shared: Arc<Supervision>,
         task: TaskId,
         wanted: watch::Receiver<WantedTask>,
         found: Found,
@@ -108,6 +111,7 @@ impl Supervisor {
         };
         let mut supervisor = Self {
             node,
+            shared,
             task,
             id,
             wanted,
@@ -194,13 +198,13 @@ impl Supervisor {
     async fn begin(&mut self) {
         if let Some(ended) = self.record.ended.clone() {
             self.reported = ended.state;
-            self.node.report(ended, Urgency::Now);
+            self.shared.outbox.put(ended, Urgency::Now);
             return;
         }
         match self.facts.container {
             Container::Running => {
                 let shared =
-                    self.network_owner.and_then(|owner| self.node.shared_networks.of_task(owner));
+                    self.network_owner.and_then(|owner| self.shared.shared_networks.of_task(owner));
                 self.attached = self.attached.take().or(shared).or_else(|| self.apart());
                 self.facts.attached = self.attached.is_some();
                 match &self.attached {
@@ -252,7 +256,7 @@ impl Supervisor {
 
     /// Until something changes; false when the worker ends.
     async fn wait(&mut self) -> bool {
-        let node = self.node.clone();
+        let (node, shared) = (self.node.clone(), self.shared.clone());
         let (id, deadline) = (self.id.clone(), self.deadline);
         let lives = matches!(self.facts.container, Container::Created | Container::Running);
         let exit = async {
@@ -285,7 +289,7 @@ impl Supervisor {
         };
         let alone = async {
             match owner {
-                Some(owner) => node.shared_networks.gone(owner).await,
+                Some(owner) => shared.shared_networks.gone(owner).await,
                 None => std::future::pending().await,
             }
         };
@@ -320,7 +324,7 @@ impl Supervisor {
                 true
             }
             // Looked at before the next step.
-            () = wellbeing::silent(&node, stop_after_ms) => true,
+            () = wellbeing::silent(&shared.contact, stop_after_ms) => true,
             () = over => {
                 self.facts.stopping = Stopping::Overdue;
                 self.deadline = None;
@@ -331,9 +335,9 @@ impl Supervisor {
 
     /// Nothing new is begun before a manager has said that it is still wanted.
     async fn wait_for_word(&mut self) -> bool {
-        let node = self.node.clone();
-        let mut hearing = node.hearing.subscribe();
-        let heard = node.contact.news.notified();
+        let shared = self.shared.clone();
+        let mut session = shared.session.subscribe();
+        let heard = shared.contact.news.notified();
         tokio::pin!(heard);
         heard.as_mut().enable();
         // What was heard may have come between.
@@ -341,7 +345,7 @@ impl Supervisor {
             return true;
         }
         tokio::select! {
-            heard = hearing.changed() => heard.is_ok(),
+            heard = session.changed() => heard.is_ok(),
             changed = self.wanted.changed() => changed.is_ok(),
             () = heard => true,
         }
@@ -366,12 +370,6 @@ impl Supervisor {
             readiness,
             ..StatusReport::new(self.task, state, date_ms())
         };
-        self.node.report(report, urgency);
+        self.shared.outbox.put(report, urgency);
     }
-}
-
-/// The container of a task: ids of tasks are ids of containers.
-pub(crate) fn container_id(task: TaskId) -> ContainerId {
-    // 13 letters and digits are always an id.
-    ContainerId::new(task.to_string()).unwrap_or_else(|_| unreachable!("task ids name containers"))
 }

@@ -13,7 +13,8 @@ use cluster_model::TaskId;
 
 use super::claims::Claim;
 use super::propagation::share;
-use super::{Error, GivenVolume, is_mounted, unmount_at};
+use super::{Error, is_mounted, unmount_at};
+use crate::assignments::GivenVolume;
 use crate::node::Node;
 use crate::node::data_dir::DataDir;
 

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use cluster_pb::dispatcher::v1 as pb;
 
-use super::{copy_from_pb, sized};
+use super::sized;
+use crate::assignments::copy_from_pb;
 use crate::node::data_dir::DataDir;
 
 /// Counting the files of all copies together.

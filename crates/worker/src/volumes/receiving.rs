@@ -13,11 +13,12 @@ use cluster_pb::dispatcher::v1 as pb;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
+use super::Volumes;
 use super::enclosed::{Given, TO, rsync};
 use super::sending::{NO_RSYNC, Opening, judge, open, sync};
-use super::{age, copy_from_pb, frames};
+use super::{age, frames};
+use crate::assignments::copy_from_pb;
 use crate::images;
-use crate::node::Node;
 
 /// The managers may tell the other worker first.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -28,23 +29,23 @@ const OPTIONS: [&str; 6] =
     ["--delete", "--delete-during", "--numeric-ids", "--inplace", "--sparse", "--specials"];
 
 /// Does not end but for an error.
-pub async fn run(node: Arc<Node>) -> io::Result<()> {
-    let socket = node.data.worker_socket();
+pub async fn run(volumes: Arc<Volumes>) -> io::Result<()> {
+    let socket = volumes.node.data.worker_socket();
     let _ = fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket)?;
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o600))?;
     loop {
         let (stream, _) = listener.accept().await?;
-        let node = node.clone();
+        let volumes = volumes.clone();
         tokio::spawn(async move {
-            if let Err(error) = serve(&node, stream).await {
+            if let Err(error) = serve(&volumes, stream).await {
                 tracing::warn!(%error, "data of a volume broke off on its way here");
             }
         });
     }
 }
 
-async fn serve(node: &Node, stream: UnixStream) -> io::Result<()> {
+async fn serve(volumes: &Volumes, stream: UnixStream) -> io::Result<()> {
     let (said, mut answers) = stream.into_split();
     let mut said = BufReader::new(said);
     let mut line = String::new();
@@ -59,7 +60,7 @@ async fn serve(node: &Node, stream: UnixStream) -> io::Result<()> {
     let word = match serde_json::from_str(&line) {
         Ok(opening) => {
             let sender = sender.as_deref();
-            take_as_long_as_wanted(node, sender, opening, &mut said, &mut answers).await
+            take_as_long_as_wanted(volumes, sender, opening, &mut said, &mut answers).await
         }
         Err(error) => {
             Err(format!("the other worker says what this release does not know: {error}"))
@@ -70,7 +71,7 @@ async fn serve(node: &Node, stream: UnixStream) -> io::Result<()> {
 
 /// A connection may stay open long after the machine at its other end has gone.
 async fn take_as_long_as_wanted(
-    node: &Node,
+    volumes: &Volumes,
     sender: Option<&str>,
     opening: Opening,
     said: &mut (impl tokio::io::AsyncBufRead + Unpin + Send),
@@ -79,18 +80,22 @@ async fn take_as_long_as_wanted(
     let ticket = opening.ticket;
     let announced =
         |work: &pb::VolumeWork| work.receive.iter().find(|item| item.ticket == ticket).cloned();
-    let mut wanted = node.volumes.wanted.subscribe();
+    let mut wanted = volumes.wanted.subscribe();
     let known = wanted.wait_for(|work| announced(work).is_some());
     let known = tokio::time::timeout(PATIENCE, known).await.ok().and_then(Result::ok);
     let item = known.and_then(|work| announced(&work));
-    let item = item.ok_or_else(|| format!("{} was not told to take in this data", node.name))?;
+    let item =
+        item.ok_or_else(|| format!("{} was not told to take in this data", volumes.node.name))?;
     if !may_bring(sender, &item) {
-        return Err(format!("{} was told to take in this data from another node", node.name));
+        return Err(format!(
+            "{} was told to take in this data from another node",
+            volumes.node.name
+        ));
     }
     tokio::select! {
-        done = take(node, item, opening, said, answers) => done,
+        done = take(volumes, item, opening, said, answers) => done,
         _ = wanted.wait_for(|work| announced(work).is_none()) => {
-            Err(format!("{} is no longer told to take in this data", node.name))
+            Err(format!("{} is no longer told to take in this data", volumes.node.name))
         }
     }
 }
@@ -101,30 +106,33 @@ fn may_bring(sender: Option<&str>, item: &pb::ReceivePart) -> bool {
 }
 
 async fn take(
-    node: &Node,
+    volumes: &Volumes,
     item: pb::ReceivePart,
     opening: Opening,
     said: &mut (impl tokio::io::AsyncBufRead + Unpin + Send),
     answers: &mut (impl tokio::io::AsyncWrite + Unpin + Send),
 ) -> Result<(), String> {
     for image in &item.images {
-        images::fetch(node, image).await.map_err(|why| format!("on {}: {why}", node.name))?;
+        images::fetch(&*volumes.node.parts.images, image)
+            .await
+            .map_err(|why| format!("on {}: {why}", volumes.node.name))?;
     }
     let Opening { ticket, args, doubtful_since } = opening;
     let (copy, size_bytes) = (item.to.ok_or("the managers named no copy")?, item.size_bytes);
-    let claim = Arc::new(node.volumes.claims.claim(node.data.part(&copy_from_pb(copy)?), ticket));
+    let claim =
+        Arc::new(volumes.claims.claim(volumes.node.data.part(&copy_from_pb(copy)?), ticket));
     let folder = open(&claim, size_bytes).await;
-    let folder = folder.map_err(|error| format!("on {}: {error}", node.name))?;
-    let failed = |error: io::Error| format!("on {}: {}", node.name, chain(&error));
+    let folder = folder.map_err(|error| format!("on {}: {error}", volumes.node.name))?;
+    let failed = |error: io::Error| format!("on {}: {}", volumes.node.name, chain(&error));
     fs::create_dir_all(&folder).map_err(failed)?;
     let args = checked(args)?;
     let given = Given { to: Some(&folder), ..Given::default() };
-    let rsync = rsync(&node.data, &given).and_then(|mut rsync| {
+    let rsync = rsync(&volumes.node.data, &given).and_then(|mut rsync| {
         let rsync = rsync.args(args).args([".", TO]);
         rsync.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
     });
     let mut rsync = rsync.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => format!("on {}: {NO_RSYNC}", node.name),
+        io::ErrorKind::NotFound => format!("on {}: {NO_RSYNC}", volumes.node.name),
         _ => failed(error),
     })?;
     let (Some(mut hears), Some(mut says)) = (rsync.stdin.take(), rsync.stdout.take()) else {
@@ -146,7 +154,8 @@ async fn take(
     said.map_err(failed)?;
     // Files that went away meanwhile are heard of at this end, too.
     let is_last = doubtful_since.is_none();
-    judge(&output.map_err(failed)?, is_last).map_err(|said| format!("on {}: {said}", node.name))?;
+    judge(&output.map_err(failed)?, is_last)
+        .map_err(|said| format!("on {}: {said}", volumes.node.name))?;
     if let Some(since) = doubtful_since {
         let folder = folder.clone();
         let aged = cluster_daemon::blocking(move || age::distrust(&folder, since)).await;

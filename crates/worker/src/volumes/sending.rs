@@ -17,11 +17,12 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixListener;
 
+use super::Volumes;
 use super::claims::Claim;
 use super::enclosed::{FROM, Given, PIPE, TO, rsync};
 use super::work::Carrier;
-use super::{age, copy_from_pb, frames, sized};
-use crate::node::Node;
+use super::{age, frames, sized};
+use crate::assignments::copy_from_pb;
 
 /// Everything of a file.
 const ARGS: [&str; 6] =
@@ -59,18 +60,18 @@ impl Rsync {
 
 #[async_trait]
 impl Carrier for Rsync {
-    async fn carry(&self, node: &Node, item: &pb::SendPart) -> Result<(), String> {
-        let claim = |copy| Arc::new(node.volumes.claims.claim(copy, item.ticket));
+    async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), String> {
+        let claim = |copy| Arc::new(volumes.claims.claim(copy, item.ticket));
         // Until all is copied.
         let mut claimed = None;
         let from = match item.path.as_str() {
             "" => {
-                let copy = node.data.part(&named(item.from.clone())?);
+                let copy = volumes.node.data.part(&named(item.from.clone())?);
                 if item.written {
                     check(&copy, item.size_bytes)?;
                 }
                 if item.last {
-                    node.volumes.holds.idle(&copy).await;
+                    volumes.holds.idle(&copy).await;
                 }
                 let from = open(claimed.insert(claim(copy)), item.size_bytes).await?;
                 if !item.written {
@@ -79,14 +80,14 @@ impl Carrier for Rsync {
                 }
                 from
             }
-            path => source(node, path)?,
+            path => source(volumes, path)?,
         };
-        match item.node_id == node.id {
+        match item.node_id == volumes.node.id {
             true => {
-                let to = claim(node.data.part(&named(item.to.clone())?));
-                keep_here(node, &from, &open(&to, item.size_bytes).await?).await
+                let to = claim(volumes.node.data.part(&named(item.to.clone())?));
+                keep_here(volumes, &from, &open(&to, item.size_bytes).await?).await
             }
-            false => send_away(node, &self.0, item, &from).await,
+            false => send_away(volumes, &self.0, item, &from).await,
         }
     }
 }
@@ -114,28 +115,28 @@ pub async fn open(claim: &Arc<Claim>, size_bytes: u64) -> Result<PathBuf, String
 }
 
 /// Users may bring in what they may mount.
-fn source(node: &Node, path: &str) -> Result<PathBuf, String> {
+fn source(volumes: &Volumes, path: &str) -> Result<PathBuf, String> {
     let resolved = Path::new(path).canonicalize();
-    let resolved = resolved.map_err(|error| format!("{path} on {}: {error}", node.name))?;
-    let allowed = &node.allowed_binds;
+    let resolved = resolved.map_err(|error| format!("{path} on {}: {error}", volumes.node.name))?;
+    let allowed = &volumes.node.allowed_binds;
     if !allowed.is_empty() && !allowed.iter().any(|folder| resolved.starts_with(folder)) {
         return Err(format!(
             "{path}: the worker of {} was started with --allow-bind for other folders",
-            node.name
+            volumes.node.name
         ));
     }
     match resolved.is_dir() {
         true => Ok(resolved),
-        false => Err(format!("{path} on {} is not a folder", node.name)),
+        false => Err(format!("{path} on {} is not a folder", volumes.node.name)),
     }
 }
 
 /// Into another folder of this node. Data that was not the cluster's brings no device files into it.
-async fn keep_here(node: &Node, from: &Path, to: &Path) -> Result<(), String> {
+async fn keep_here(volumes: &Volumes, from: &Path, to: &Path) -> Result<(), String> {
     let failed = |error: io::Error| chain(&error);
     fs::create_dir_all(to).map_err(failed)?;
     let given = Given { from: Some(from), to: Some(to), socket: None };
-    let mut rsync = rsync(&node.data, &given).map_err(not_started)?;
+    let mut rsync = rsync(&volumes.node.data, &given).map_err(not_started)?;
     rsync.args(ARGS).args([FIRST, "--whole-file", "--no-devices", FROM, TO]);
     let output = rsync.stdin(Stdio::null()).output().await;
     judge(&output.map_err(not_started)?, true)?;
@@ -143,7 +144,7 @@ async fn keep_here(node: &Node, from: &Path, to: &Path) -> Result<(), String> {
 }
 
 async fn send_away(
-    node: &Node,
+    volumes: &Volumes,
     tls: &dyn MeshTls,
     item: &pb::SendPart,
     from: &Path,
@@ -152,10 +153,10 @@ async fn send_away(
     let address: IpAddr = item.address.parse().map_err(|_| "the other node has no address")?;
     let port = u16::try_from(item.mesh_port).map_err(|_| "the other node has no port")?;
     let begun = SystemTime::now();
-    let socket = Socket::bind(node.data.pipe(item.ticket)).map_err(failed)?;
+    let socket = Socket::bind(volumes.node.data.pipe(item.ticket)).map_err(failed)?;
     let given = Given { from: Some(from), socket: Some(&socket.path), to: None };
-    let mut rsync = rsync(&node.data, &given).map_err(not_started)?;
-    rsync.args(ARGS).arg(if node.volumes.has_begun(item) { LAST } else { FIRST });
+    let mut rsync = rsync(&volumes.node.data, &given).map_err(not_started)?;
+    rsync.args(ARGS).arg(if volumes.has_begun(item) { LAST } else { FIRST });
     rsync.args(["--rsh", PIPE, FROM, "node:/"]);
     let rsync = rsync.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let rsync = rsync.spawn().map_err(not_started)?;

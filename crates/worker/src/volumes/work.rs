@@ -17,7 +17,8 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::claims::Claims;
 use super::holds::Holds;
-use super::{copy_from_pb, sized};
+use super::sized;
+use crate::assignments::copy_from_pb;
 use crate::node::Node;
 
 /// How soon it is said again what was done.
@@ -32,11 +33,12 @@ const KEEPING: Duration = Duration::from_secs(600);
 #[async_trait]
 pub trait Carrier: Send + Sync {
     /// Returns when all of it is on the other node's disk. Safe to stop waiting for.
-    async fn carry(&self, node: &Node, item: &pb::SendPart) -> Result<(), String>;
+    async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), String>;
 }
 
 /// Shared by sessions, supervisors and [`run`].
 pub struct Volumes {
+    pub node: Arc<Node>,
     pub wanted: watch::Sender<pb::VolumeWork>,
     done: Mutex<Done>,
     /// There is something to say to the managers.
@@ -45,9 +47,10 @@ pub struct Volumes {
     pub claims: Claims,
 }
 
-impl Default for Volumes {
-    fn default() -> Self {
+impl Volumes {
+    pub fn new(node: Arc<Node>) -> Self {
         Self {
+            node,
             wanted: watch::Sender::new(pb::VolumeWork::default()),
             done: Mutex::default(),
             news: Notify::new(),
@@ -116,13 +119,13 @@ fn key(item: &pb::SendPart) -> (u64, bool) {
 }
 
 /// Does what is wanted. Does not end.
-pub async fn run(node: Arc<Node>, carrier: Arc<dyn Carrier>) {
+pub async fn run(volumes: Arc<Volumes>, carrier: Arc<dyn Carrier>) {
     // Removing much data takes long, and holds up nobody who waits for a copy.
-    tokio::join!(copy(&node, &carrier), keep_up(&node));
+    tokio::join!(copy(&volumes, &carrier), keep_up(&volumes));
 }
 
-async fn copy(node: &Arc<Node>, carrier: &Arc<dyn Carrier>) {
-    let mut wanted = node.volumes.wanted.subscribe();
+async fn copy(volumes: &Arc<Volumes>, carrier: &Arc<dyn Carrier>) {
+    let mut wanted = volumes.wanted.subscribe();
     wanted.mark_changed();
     let mut running: JoinSet<((u64, bool), Result<(), String>)> = JoinSet::new();
     let mut handles: BTreeMap<(u64, bool), AbortHandle> = BTreeMap::new();
@@ -141,17 +144,17 @@ async fn copy(node: &Arc<Node>, carrier: &Arc<dyn Carrier>) {
                 });
                 for item in work.send {
                     let key = key(&item);
-                    if handles.contains_key(&key) || node.volumes.is_done(&item) {
+                    if handles.contains_key(&key) || volumes.is_done(&item) {
                         continue;
                     }
-                    let (node, carrier, room) = (node.clone(), carrier.clone(), room.clone());
+                    let (volumes, carrier, room) = (volumes.clone(), carrier.clone(), room.clone());
                     let copy = async move {
                         // For the last one a task has ended.
                         let _place = match item.last {
                             true => None,
                             false => room.acquire().await.ok(),
                         };
-                        (key, carrier.carry(&node, &item).await)
+                        (key, carrier.carry(&volumes, &item).await)
                     };
                     handles.insert(key, running.spawn(copy));
                 }
@@ -164,17 +167,17 @@ async fn copy(node: &Arc<Node>, carrier: &Arc<dyn Carrier>) {
                     Ok(()) => tracing::info!(last = key.1, "data of a volume was copied"),
                     Err(error) => tracing::warn!(error, "data of a volume was not copied"),
                 }
-                let mut done = lock(&node.volumes.done);
+                let mut done = lock(&volumes.done);
                 if outcome.is_ok() {
                     done.begin(key.0);
                 }
                 done.sent.insert(key, outcome.err().unwrap_or_default());
                 drop(done);
-                node.volumes.news.notify_one();
+                volumes.news.notify_one();
             }
             _ = repeat.tick() => {
-                if node.volumes.report().is_some() {
-                    node.volumes.news.notify_one();
+                if volumes.report().is_some() {
+                    volumes.news.notify_one();
                 }
             }
         }
@@ -182,17 +185,17 @@ async fn copy(node: &Arc<Node>, carrier: &Arc<dyn Carrier>) {
 }
 
 /// Gives copies the size that they should have, and removes those that were given up.
-async fn keep_up(node: &Node) {
-    let mut wanted = node.volumes.wanted.subscribe();
+async fn keep_up(volumes: &Volumes) {
+    let mut wanted = volumes.wanted.subscribe();
     loop {
         let work = wanted.borrow_and_update().clone();
         for part in work.sizes {
-            keep(node, part).await;
+            keep(volumes, part).await;
         }
         let mut is_left = false;
         for copy in work.discard {
-            let is_done = lock(&node.volumes.done).discarded.contains(&copy);
-            is_left |= !is_done && !discard(node, copy).await;
+            let is_done = lock(&volumes.done).discarded.contains(&copy);
+            is_left |= !is_done && !discard(volumes, copy).await;
         }
         let again = async {
             match is_left {
@@ -207,9 +210,9 @@ async fn keep_up(node: &Node) {
     }
 }
 
-async fn keep(node: &Node, part: pb::SizedPart) {
+async fn keep(volumes: &Volumes, part: pb::SizedPart) {
     let Some(Ok(copy)) = part.copy.map(copy_from_pb) else { return };
-    let claim = node.volumes.claims.claim(node.data.part(&copy), 0);
+    let claim = volumes.claims.claim(volumes.node.data.part(&copy), 0);
     let kept = cluster_daemon::blocking(move || sized::keep(&claim, part.size_bytes)).await;
     if let Ok(Err(error)) = kept {
         tracing::warn!(%error, volume = copy.volume, "a volume does not get its room");
@@ -217,11 +220,11 @@ async fn keep(node: &Node, part: pb::SizedPart) {
 }
 
 /// The managers gave this copy up by name. Answers whether nothing is left to do.
-async fn discard(node: &Node, copy: pb::PartCopy) -> bool {
+async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
     let Ok(named) = copy_from_pb(copy.clone()) else { return true };
-    let folder = node.data.part(&named);
+    let folder = volumes.node.data.part(&named);
     // A container that is being stopped writes its last words.
-    if node.volumes.holds.idle(&folder).now_or_never().is_none() {
+    if volumes.holds.idle(&folder).now_or_never().is_none() {
         return false;
     }
     let removed = cluster_daemon::blocking(move || {
@@ -242,10 +245,10 @@ async fn discard(node: &Node, copy: pb::PartCopy) -> bool {
         }
     }
     // It may have been taken back meanwhile: then nobody asks what became of it.
-    let is_wanted = node.volumes.wanted.borrow().discard.contains(&copy);
+    let is_wanted = volumes.wanted.borrow().discard.contains(&copy);
     if is_wanted {
-        lock(&node.volumes.done).discarded.push(copy);
-        node.volumes.news.notify_one();
+        lock(&volumes.done).discarded.push(copy);
+        volumes.news.notify_one();
     }
     true
 }

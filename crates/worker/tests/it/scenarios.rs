@@ -371,7 +371,7 @@ async fn new_notices_reach_the_managers() {
     let (scope, node) = site.begin(&[manager.address()]).await;
     let (_session, hello) = manager.session().await;
     assert_eq!(hello.description.unwrap().notices, [""; 0]);
-    node.notices.send_replace(vec!["a filter is closed".into()]);
+    node.announced.notices.send_replace(vec!["a filter is closed".into()]);
     let (_session, hello) = manager.session().await;
     assert_eq!(hello.description.unwrap().notices, ["a filter is closed"]);
     site.stop(scope).await;

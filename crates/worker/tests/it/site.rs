@@ -67,8 +67,8 @@ pub async fn begin(
         allowed_binds: Vec::new(),
         parts,
     };
-    let node = worker::start(setup, &scope).await.unwrap();
-    (scope, node)
+    let worker = worker::start(setup, &scope).await.unwrap();
+    (scope, worker.node)
 }
 
 impl Site {

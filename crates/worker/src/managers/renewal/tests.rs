@@ -3,7 +3,7 @@ use std::time::Duration;
 use cluster_identity::{Ca, Role, Subject};
 
 use super::*;
-use crate::managers::contact::Moment;
+use crate::contact::Moment;
 
 const HOUR: u64 = 3600;
 const NOW: u64 = 1_790_000_000;

@@ -13,7 +13,9 @@ impl Agent {
         for (task, error) in unreadable {
             tracing::warn!(task_id = %task, error, "a task was rejected: its spec cannot be read");
             let report = StatusReport::new(task, Observed::Rejected, date_ms());
-            self.node.report(StatusReport { error: Some(error.into()), ..report }, Urgency::Now);
+            self.shared
+                .outbox
+                .put(StatusReport { error: Some(error.into()), ..report }, Urgency::Now);
         }
     }
 
@@ -43,22 +45,22 @@ impl Agent {
         }
         let is_recovered = table.stamp.follows_recovery(self.table.stamp);
         self.table = table;
-        self.node.outbox.keep_told(|task| self.table.tasks.contains_key(&task));
+        self.shared.outbox.keep_told(|task| self.table.tasks.contains_key(&task));
         if is_recovered {
             tracing::info!("the managers were recovered; all tasks are reported to them again");
-            self.node.outbox.repeat();
+            self.shared.outbox.repeat();
         }
-        self.node.files.keep(&self.table);
+        self.shared.secrets.retain_assigned(&self.table);
         // Whoever is told to end a task now shall wait for the balancers.
-        self.node
-            .hearing
-            .send_if_modified(|hearing| !std::mem::replace(&mut hearing.connected, true));
+        self.shared
+            .session
+            .send_if_modified(|session| !std::mem::replace(&mut session.connected, true));
         self.tasks.follow(&self.table).await;
         // And nobody begins anything before he was told.
-        self.node.hearing.send_if_modified(|hearing| {
-            let news = !hearing.synced || !hearing.present;
-            hearing.synced = true;
-            hearing.present = true;
+        self.shared.session.send_if_modified(|session| {
+            let news = !session.synced || !session.present;
+            session.synced = true;
+            session.present = true;
             news
         });
         Ok(None)
@@ -72,7 +74,7 @@ impl Agent {
             if !is_known {
                 let report = StatusReport::new(*task, Observed::Lost, date_ms());
                 let error = Some(reason.into());
-                self.node.report(StatusReport { error, ..report }, Urgency::Now);
+                self.shared.outbox.put(StatusReport { error, ..report }, Urgency::Now);
             }
             is_known
         });

@@ -51,7 +51,7 @@ impl Ended {
 }
 
 /// Says it, but not twice a second for as long as the managers are away.
-pub(super) fn complain(address: &str, failures: u32, ended: &Ended) {
+pub(super) fn log_end(address: &str, failures: u32, ended: &Ended) {
     let error = ended as &dyn StdError;
     if failures.is_power_of_two() {
         tracing::warn!(address, failures, error, "no session; trying the next manager");
@@ -72,7 +72,8 @@ pub(super) fn from_status(status: Status) -> Ended {
 mod tests {
     use cluster_wire::{Code, Failure};
 
-    use super::super::{CONNECT_TIMEOUT, HEARTBEAT_PERIOD, PING_PERIOD, PING_TIMEOUT};
+    use super::super::exchange::HEARTBEAT_PERIOD;
+    use super::super::{CONNECT_TIMEOUT, PING_PERIOD, PING_TIMEOUT};
     use super::*;
 
     #[test]

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use super::Supervisor;
 use super::wellbeing::silent;
-use crate::files;
 use crate::node::disk;
 use crate::report::Urgency;
+use crate::secrets;
 use crate::task::ending::{Ending, fits_power_off};
 use crate::task::machine::{Container, Goal, Stopping};
 use crate::task::record::Record;
@@ -25,7 +25,7 @@ const KILL_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Supervisor {
     pub(super) async fn await_withdrawal(&mut self) {
-        let node = self.node.clone();
+        let (node, shared) = (self.node.clone(), self.shared.clone());
         self.probing = None;
         node.parts.balancers.close_host(self.id.as_str()).await;
         // The last word on it also when the task was let go of meanwhile.
@@ -35,10 +35,10 @@ impl Supervisor {
             !assignment.target_ports.is_empty() || !assignment.addresses.is_empty()
         });
         if version > 0 && serves {
-            let mut hearing = node.hearing.subscribe();
+            let mut session = shared.session.subscribe();
             let withdrawn = async {
                 let let_go =
-                    hearing.wait_for(|heard| !heard.connected || heard.withdrawn >= version);
+                    session.wait_for(|heard| !heard.connected || heard.withdrawn >= version);
                 // An error says that the worker ends.
                 let _ = let_go.await;
             };
@@ -48,7 +48,7 @@ impl Supervisor {
                 () = tokio::time::sleep(WITHDRAWAL_MAX) => {
                     tracing::warn!(version, "balancers of other workers did not let go in time");
                 }
-                () = silent(&node, self.stop_after_ms()) => {}
+                () = silent(&shared.contact, self.stop_after_ms()) => {}
                 ended = node.parts.runtime.wait(&id) => return self.ended(ended).await,
             }
         }
@@ -62,7 +62,7 @@ impl Supervisor {
             self.facts.drained = true;
             return;
         };
-        let node = self.node.clone();
+        let (node, shared) = (self.node.clone(), self.shared.clone());
         let served = assignment.withdrawn > 0 && !assignment.target_ports.is_empty();
         if served || !assignment.spec.host_ports.is_empty() {
             let patience = match assignment.spec.drain_timeout_ms {
@@ -76,7 +76,7 @@ impl Supervisor {
                 () = tokio::time::sleep(patience) => {
                     tracing::debug!(?patience, "connections are still open");
                 }
-                () = silent(&node, self.stop_after_ms()) => {}
+                () = silent(&shared.contact, self.stop_after_ms()) => {}
                 ended = node.parts.runtime.wait(&id) => return self.ended(ended).await,
             }
         }
@@ -104,7 +104,7 @@ impl Supervisor {
         }
         let drain_ms = self.assignment.as_ref().map_or(0, |task| task.spec.drain_timeout_ms);
         let whole = Duration::from_millis(self.stop_after_ms().saturating_add(drain_ms));
-        let silence = Duration::from_millis(self.node.contact.silence_ms());
+        let silence = Duration::from_millis(self.shared.contact.silence_ms());
         grace.min(whole.saturating_add(grace).saturating_sub(silence))
     }
 
@@ -160,8 +160,8 @@ impl Supervisor {
         self.node.parts.balancers.close_host(self.id.as_str()).await;
         self.node.parts.balancers.remove_local(self.id.as_str()).await;
         self.clear_mounts().await;
-        self.node.volumes.holds.give_back(self.task);
-        self.node.shared_networks.withdraw(self.task);
+        self.shared.volumes.holds.give_back(self.task);
+        self.shared.shared_networks.withdraw(self.task);
         let full = ending.is_failure() && disk::is_full(self.node.data.root());
         let ending = if full { ending.on_full_disk() } else { ending };
         let report = ending.report(self.task, at_ms);
@@ -174,11 +174,11 @@ impl Supervisor {
         self.record.ended = Some(report.clone());
         if report.exit_code.is_some() {
             // The runtime keeps the exit, so nothing is lost by telling first.
-            self.node.report(report, Urgency::Now);
+            self.shared.outbox.put(report, Urgency::Now);
             self.write_record().await;
         } else {
             self.write_record().await;
-            self.node.report(report, Urgency::Now);
+            self.shared.outbox.put(report, Urgency::Now);
         }
     }
 
@@ -187,7 +187,7 @@ impl Supervisor {
         let (data, task, claims) =
             (self.node.data.clone(), self.task, std::mem::take(&mut self.claims));
         let _ = cluster_daemon::blocking(move || {
-            files::discard(&data, task);
+            secrets::mounts::discard(&data, task);
             volumes::unmount(&data, task, claims);
         })
         .await;

@@ -79,7 +79,7 @@ impl Supervisor {
         let held = Held::from_label(container.labels.get(holds::LABEL));
         // Also of one that ended while no worker was there: what it had is given up when that is settled.
         if let Some(held) = held.filter(|_| !self.facts.settled) {
-            self.claims = held.claim(&self.node.volumes.claims, self.task);
+            self.claims = held.claim(&self.shared.volumes.claims, self.task);
         }
         let label = |key: &str| container.labels.get(key);
         self.network_owner = label(shared_networks::LABEL).and_then(|task| task.parse().ok());

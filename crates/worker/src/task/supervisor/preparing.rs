@@ -19,6 +19,7 @@ use crate::endpoints::{carried, seen};
 use crate::images;
 use crate::node::{Attached, NetworkError, Place};
 use crate::report::Urgency;
+use crate::secrets::in_volumes;
 use crate::task::container;
 use crate::task::ending::Ending;
 use crate::task::machine::{Container, Goal};
@@ -106,11 +107,12 @@ impl Supervisor {
             self.facts.attached = true;
             return;
         }
-        let node = self.node.clone();
+        let (node, shared) = (self.node.clone(), self.shared.clone());
         if let Some(assignment) = &self.assignment
             && let Some(service) = assignment.spec.container.options.network_owner()
         {
-            let Some((owner, attached)) = node.shared_networks.of_service(service, assignment.slot)
+            let Some((owner, attached)) =
+                shared.shared_networks.of_service(service, assignment.slot)
             else {
                 let error = NetworkError(format!(
                     "{service}, whose network it uses, does not run on this node"
@@ -122,7 +124,7 @@ impl Supervisor {
             self.facts.attached = true;
             return;
         }
-        let _turn = node.starting.acquire().await;
+        let _turn = shared.starting.acquire().await;
         match node.parts.network.attach(self.id.as_str(), self.place()).await {
             Ok(attached) => {
                 self.attached = Some(attached);
@@ -139,7 +141,7 @@ impl Supervisor {
 
     /// Where the managers put the container in the cluster's network.
     pub(super) fn place(&self) -> Option<Place> {
-        Place::of(self.assignment.as_ref()?)
+        self.assignment.as_ref()?.place()
     }
 
     pub(super) async fn create(&mut self) {
@@ -148,19 +150,26 @@ impl Supervisor {
         else {
             return;
         };
-        let node = self.node.clone();
-        let _place = node.starting.acquire().await;
+        let (node, shared) = (self.node.clone(), self.shared.clone());
+        let _place = shared.starting.acquire().await;
         self.record.created = true;
         self.record.boot = cluster_runtime::boot_id().ok();
         let held = Held::of(&node.data, &assignment);
         self.claims =
-            held.iter().flat_map(|held| held.claim(&node.volumes.claims, self.task)).collect();
+            held.iter().flat_map(|held| held.claim(&shared.volumes.claims, self.task)).collect();
         let (record, dir) = (self.record.clone(), node.data.task(self.task));
         let built = cluster_daemon::blocking({
-            let node = node.clone();
+            let (node, shared) = (node.clone(), shared.clone());
             move || {
                 record.store(&dir)?;
-                container::build(&node, &assignment, &image, &attached)
+                container::build(
+                    &node,
+                    &shared.volumes,
+                    &shared.secrets,
+                    &assignment,
+                    &image,
+                    &attached,
+                )
             }
         });
         let mut spec = match built.await {
@@ -189,10 +198,10 @@ impl Supervisor {
     }
 
     pub(super) async fn start(&mut self) {
-        let node = self.node.clone();
+        let (node, shared) = (self.node.clone(), self.shared.clone());
         if let Some(held) = self.assignment.as_ref().and_then(|task| Held::of(&node.data, task)) {
             // The last container of the slot may still write.
-            let taken = node.volumes.holds.take(self.task, &held);
+            let taken = shared.volumes.holds.take(self.task, &held);
             tokio::select! {
                 () = taken => {}
                 // The caller looks anew at what is wanted.
@@ -202,7 +211,7 @@ impl Supervisor {
                 return self.unmake().await;
             }
         }
-        let _place = node.starting.acquire().await;
+        let _place = shared.starting.acquire().await;
         // Waiting for the place may have taken long: the caller looks anew at what is wanted.
         if self.wanted.has_changed().unwrap_or(false) || !self.may_begin() {
             return;
@@ -213,9 +222,9 @@ impl Supervisor {
             task.spec.container.options.files.iter().any(|using| using.writable)
         };
         if let Some(assignment) = self.assignment.clone().filter(lays) {
-            let node = node.clone();
-            let laid = cluster_daemon::blocking(move || node.files.lay(&node, &assignment)).await;
-            match laid {
+            let shared = shared.clone();
+            let write = move || in_volumes::write(&shared.secrets, &shared.volumes, &assignment);
+            match cluster_daemon::blocking(write).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return self.cannot_start(&error).await,
                 Err(error) => return self.cannot_start(&error).await,
@@ -271,7 +280,7 @@ impl Supervisor {
         if !assignment.spec.container.options.shares_no_network() {
             let (service, slot) = (assignment.service_name.clone(), assignment.slot);
             let owner = Owner { service, slot, attached: attached.clone() };
-            self.node.shared_networks.offer(self.task, owner);
+            self.shared.shared_networks.offer(self.task, owner);
         }
     }
 

@@ -82,7 +82,9 @@ impl Supervisor {
             let readiness = self.next_change();
             let ready = self.record.ready.unwrap_or(true);
             let report = StatusReport::new(self.task, Observed::Running, date_ms());
-            self.node.report(StatusReport { message, ready, readiness, ..report }, Urgency::Now);
+            self.shared
+                .outbox
+                .put(StatusReport { message, ready, readiness, ..report }, Urgency::Now);
             remarks.said = told;
         }
         let often = !remarks.said.is_empty() || self.has_memory_limit();

@@ -6,7 +6,7 @@ use cluster_daemon::date_ms;
 use cluster_model::{Observed, StatusReport};
 
 use super::Supervisor;
-use crate::node::Node;
+use crate::contact::Contact;
 use crate::probe::{Machine, Patient, Plan, Probing, Standing};
 use crate::report::Urgency;
 use crate::task::machine::{Container, Stopping};
@@ -74,7 +74,7 @@ impl Supervisor {
     fn begin_probing(&mut self, machine: Machine, age_ms: u64) {
         let ip = self.attached.as_ref().and_then(|attached| attached.ip);
         let patient = Patient { id: self.id.clone(), ip, age_ms };
-        self.probing = Some(Probing::begin(self.node.clone(), patient, machine));
+        self.probing = Some(Probing::begin(self.shared.checker.clone(), patient, machine));
     }
 
     pub(super) async fn stands(&mut self, standing: Standing, why: Option<String>) {
@@ -141,7 +141,7 @@ impl Supervisor {
             readiness,
             ..StatusReport::new(self.task, Observed::Running, date_ms())
         };
-        self.node.report(report, Urgency::Now);
+        self.shared.outbox.put(report, Urgency::Now);
     }
 
     /// Grows with everything that this node says of the task, over restarts too.
@@ -153,7 +153,7 @@ impl Supervisor {
     /// Managers may have given the slot to another node by now, or will soon.
     pub(super) fn is_cut_off(&self) -> bool {
         let after_ms = self.stop_after_ms();
-        after_ms > 0 && self.node.contact.silence_ms() >= after_ms
+        after_ms > 0 && self.shared.contact.silence_ms() >= after_ms
     }
 
     pub(super) fn stop_after_ms(&self) -> u64 {
@@ -180,19 +180,19 @@ impl Supervisor {
     /// A task that ends by itself when it is cut off does not start while it may be: only what a
     /// manager in touch says now counts.
     pub(super) fn may_begin(&self) -> bool {
-        let hearing = *self.node.hearing.borrow();
-        let in_touch = self.node.contact.was_heard() && !self.is_cut_off();
-        hearing.synced && (self.stop_after_ms() == 0 || (hearing.present && in_touch))
+        let session = *self.shared.session.borrow();
+        let in_touch = self.shared.contact.was_acknowledged() && !self.is_cut_off();
+        session.synced && (self.stop_after_ms() == 0 || (session.present && in_touch))
     }
 }
 
 /// Resolves when nothing has been heard for so long; never for 0.
-pub(super) async fn silent(node: &Node, after_ms: u64) {
+pub(super) async fn silent(contact: &Contact, after_ms: u64) {
     if after_ms == 0 {
         return std::future::pending().await;
     }
     loop {
-        let silence_ms = node.contact.silence_ms();
+        let silence_ms = contact.silence_ms();
         if silence_ms >= after_ms {
             return;
         }

@@ -37,16 +37,30 @@ fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
+/// How far the sessions of this process have come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SessionState {
+    /// A session is open and has received its full set of assignments.
+    pub connected: bool,
+    /// Some session of this process has received its full set, so the assignments are not just those from the
+    /// disk: new containers may be created.
+    pub synced: bool,
+    /// Every live worker follows endpoints of this version.
+    pub withdrawn: u64,
+    /// The supervisors have received the open session's full set.
+    pub present: bool,
+}
+
 pub struct Contact {
     /// Moment at which the newest thing that was heard was sent.
     heard_ms: AtomicU64,
     /// By this process.
-    was_heard: AtomicBool,
+    was_acknowledged: AtomicBool,
     /// Something was heard.
     pub news: Notify,
-    kept_ms: AtomicU64,
+    saved_ms: AtomicU64,
     /// A write is under way: one that hangs shall not be followed by others.
-    keeping: AtomicBool,
+    saving: AtomicBool,
     /// Writes that failed in a row.
     failures: AtomicU32,
     path: PathBuf,
@@ -65,25 +79,25 @@ impl Contact {
         let heard_ms = kept(&path).map_or(started_ms, |kept| kept.min(started_ms));
         Self {
             heard_ms: AtomicU64::new(heard_ms),
-            was_heard: AtomicBool::new(false),
+            was_acknowledged: AtomicBool::new(false),
             news: Notify::new(),
-            kept_ms: AtomicU64::new(0),
-            keeping: AtomicBool::new(false),
+            saved_ms: AtomicU64::new(0),
+            saving: AtomicBool::new(false),
             failures: AtomicU32::new(0),
             path,
         }
     }
 
     /// A manager answered what was sent at this moment.
-    pub fn heard(&self, sent: Moment) {
+    pub fn acknowledge(&self, sent: Moment) {
         self.heard_ms.fetch_max(sent.0, Ordering::AcqRel);
-        self.was_heard.store(true, Ordering::Release);
+        self.was_acknowledged.store(true, Ordering::Release);
         self.news.notify_waiters();
     }
 
     /// Since this process started: what counts from its start alone is nobody's word.
-    pub fn was_heard(&self) -> bool {
-        self.was_heard.load(Ordering::Acquire)
+    pub fn was_acknowledged(&self) -> bool {
+        self.was_acknowledged.load(Ordering::Acquire)
     }
 
     /// For how long nothing has been heard.
@@ -93,12 +107,12 @@ impl Contact {
 
     /// Writes the moment down if what is on disk is old, without a sync: after a power cut nothing
     /// runs that it could matter for. Does nothing while another call writes. Blocking.
-    pub fn keep(&self) {
-        if self.keeping.swap(true, Ordering::AcqRel) {
+    pub fn save(&self) {
+        if self.saving.swap(true, Ordering::AcqRel) {
             return;
         }
         self.write();
-        self.keeping.store(false, Ordering::Release);
+        self.saving.store(false, Ordering::Release);
     }
 
     fn write(&self) {
@@ -106,7 +120,7 @@ impl Contact {
         let bytes = serde_json::to_vec(&Kept { boot_id: boot_id(), heard_ms }).unwrap_or_default();
         match durable::replace_unsynced(&self.path, &bytes) {
             Ok(()) => {
-                self.kept_ms.store(heard_ms, Ordering::Release);
+                self.saved_ms.store(heard_ms, Ordering::Release);
                 self.failures.store(0, Ordering::Release);
             }
             Err(error) => {
@@ -124,12 +138,12 @@ impl Contact {
     }
 
     /// The moment on disk is old, and nobody is writing it down.
-    pub fn is_unkept(&self) -> bool {
-        if self.keeping.load(Ordering::Acquire) {
+    pub fn needs_saving(&self) -> bool {
+        if self.saving.load(Ordering::Acquire) {
             return false;
         }
         let heard_ms = self.heard_ms.load(Ordering::Acquire);
-        heard_ms.saturating_sub(self.kept_ms.load(Ordering::Acquire)) >= KEEP_PERIOD_MS
+        heard_ms.saturating_sub(self.saved_ms.load(Ordering::Acquire)) >= KEEP_PERIOD_MS
     }
 }
 
@@ -185,7 +199,7 @@ impl Beats {
     }
 
     /// A manager heard those up to `sequence`; gives when the newest of them was sent.
-    pub fn answered(&mut self, sequence: u64) -> Option<Moment> {
+    pub fn acknowledge(&mut self, sequence: u64) -> Option<Moment> {
         let mut newest = None;
         while let Some((_, sent)) = self.sent.front().filter(|(number, _)| *number <= sequence) {
             newest = Some(*sent);
@@ -205,10 +219,10 @@ mod tests {
         for ms in [10, 20, 30] {
             beats.next(Moment(ms));
         }
-        assert_eq!(beats.answered(0), None);
-        assert_eq!(beats.answered(2), Some(Moment(20)));
-        assert_eq!(beats.answered(2), None, "it is no news");
-        assert_eq!(beats.answered(9), Some(Moment(30)), "but it never was sent");
+        assert_eq!(beats.acknowledge(0), None);
+        assert_eq!(beats.acknowledge(2), Some(Moment(20)));
+        assert_eq!(beats.acknowledge(2), None, "it is no news");
+        assert_eq!(beats.acknowledge(9), Some(Moment(30)), "but it never was sent");
         for ms in 0..1000 {
             beats.next(Moment(ms));
         }
@@ -223,17 +237,17 @@ mod tests {
         assert!(contact.silence_ms() < 1000, "from the start of the process on");
         let long_ago = Moment(now_ms().saturating_sub(50_000));
         contact.heard_ms.store(long_ago.0, Ordering::Release);
-        contact.keep();
+        contact.save();
         let silence_ms = Contact::load(path.clone()).silence_ms();
         let expected = now_ms().min(50_000);
         assert!((expected..expected + 5000).contains(&silence_ms), "{silence_ms}");
-        contact.heard(Moment::now());
-        assert!(contact.is_unkept());
-        contact.keeping.store(true, Ordering::Release);
-        assert!(!contact.is_unkept(), "one write at a time");
-        contact.keeping.store(false, Ordering::Release);
+        contact.acknowledge(Moment::now());
+        assert!(contact.needs_saving());
+        contact.saving.store(true, Ordering::Release);
+        assert!(!contact.needs_saving(), "one write at a time");
+        contact.saving.store(false, Ordering::Release);
         assert!(contact.silence_ms() < 1000);
-        contact.heard(long_ago);
+        contact.acknowledge(long_ago);
         assert!(contact.silence_ms() < 1000, "older news change nothing");
         // Of another boot it says nothing.
         let other = Kept { boot_id: "other".into(), heard_ms: 0 };

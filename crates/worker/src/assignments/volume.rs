@@ -1,0 +1,40 @@
+//! The volumes that an assignment names.
+
+use std::collections::BTreeMap;
+
+use cluster_model::volume::PartCopy;
+use cluster_pb::dispatcher::v1 as pb;
+use serde::{Deserialize, Serialize};
+
+/// What a task gets of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GivenVolume {
+    pub name: String,
+    /// None: it is mounted from elsewhere.
+    pub copy: Option<PartCopy>,
+    /// It must be there: earlier tasks may have written it.
+    pub written: bool,
+    /// No other task of the slot may run while this one does.
+    pub alone: bool,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub options: BTreeMap<String, String>,
+    /// Of each part; 0: no bound.
+    #[serde(default)]
+    pub size_bytes: u64,
+}
+
+impl GivenVolume {
+    pub fn from_pb(volume: pb::TaskVolume) -> Result<Self, String> {
+        let pb::TaskVolume { name, copy, written, alone, options, size_bytes } = volume;
+        let copy = copy.map(copy_from_pb).transpose()?;
+        Ok(Self { name, copy, written, alone, options, size_bytes })
+    }
+}
+
+pub(crate) fn copy_from_pb(copy: pb::PartCopy) -> Result<PartCopy, String> {
+    let pb::PartCopy { volume, volume_id, part, epoch } = copy;
+    if volume.contains(['/', '\0']) || volume.starts_with('.') {
+        return Err(format!("`{volume}` is no name of a volume"));
+    }
+    Ok(PartCopy { volume_id, part: part.parse()?, epoch, volume })
+}

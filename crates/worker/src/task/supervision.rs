@@ -1,0 +1,45 @@
+//! What the supervisors of all tasks share with each other and with the session.
+
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, watch};
+
+use super::shared_networks::SharedNetworks;
+use crate::contact::{Contact, SessionState};
+use crate::node::Node;
+use crate::probe::Checker;
+use crate::report::Outbox;
+use crate::secrets::Secrets;
+use crate::volumes::Volumes;
+
+/// Tasks that are being set up or started at once: enough to keep the cores busy.
+const STARTING_MAX: usize = 6;
+
+/// The session fills the first four and empties the outbox; the rest is the supervisors' own.
+pub struct Supervision {
+    pub session: watch::Sender<SessionState>,
+    pub contact: Contact,
+    pub secrets: Arc<Secrets>,
+    pub volumes: Arc<Volumes>,
+    pub outbox: Outbox,
+    pub(super) checker: Arc<Checker>,
+    pub(super) shared_networks: SharedNetworks,
+    pub(super) starting: Semaphore,
+}
+
+impl Supervision {
+    /// Reads the last contact with a manager from the node's folder. Blocking.
+    pub fn new(node: &Arc<Node>) -> Self {
+        let secrets = Arc::new(Secrets::default());
+        Self {
+            session: watch::Sender::default(),
+            contact: Contact::load(node.data.contact()),
+            checker: Arc::new(Checker::new(node.clone(), secrets.clone())),
+            secrets,
+            volumes: Arc::new(Volumes::new(node.clone())),
+            outbox: Outbox::default(),
+            shared_networks: SharedNetworks::default(),
+            starting: Semaphore::new(STARTING_MAX),
+        }
+    }
+}
