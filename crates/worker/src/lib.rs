@@ -1,15 +1,19 @@
 //! The worker: keeps one session with any manager, runs the tasks that it is assigned, reports what
 //! becomes of them, and makes this machine's published ports lead to tasks wherever they run.
 //!
-//! Hops: [`managers::session`] hears and tells, [`assignments`] accepts, [`task`] steps and executes,
-//! [`report`] tells back, [`endpoints`] feeds the balancers, which [`traffic`] has in a process of its own. What the machine gives (runtime,
-//! images, network, balancers) comes in through [`node::Parts`].
+//! Hops: [`managers::session`] receives and sends, [`assignments`] accepts, [`task`] steps and executes,
+//! [`report`] reports back, [`endpoints`] feeds the balancers, which run in the [`traffic`] process. The machine's
+//! runtime, images, network and balancers come in through [`node::Parts`].
+//!
+//! Modules depend on each other in one direction: [`node`] is at the bottom; then [`assignments`], [`images`],
+//! [`volumes`], [`secrets`], [`probe`], [`task`] and [`managers`]; [`worker`] and [`cli`] put them together.
 //!
 //! What never lives here: placement, restart policy, and anything that outlives a container on
 //! purpose; containers themselves outlive this process.
 
 pub mod assignments;
 pub mod cli;
+mod companion;
 pub mod contact;
 pub mod endpoints;
 mod exec;

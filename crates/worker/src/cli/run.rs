@@ -92,7 +92,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
             let why = why(failure);
             if why.is::<Removed>() {
                 // Nothing runs here any more that a port or a name could lead to.
-                traffic::end(&args.run_dir).await;
+                traffic::stop(&args.run_dir).await;
             }
             Err(why)
         }

@@ -73,7 +73,7 @@ pub(super) fn run(args: StopArgs) -> anyhow::Result<()> {
     runtime.context("starting the async runtime")?.block_on(async {
         let containers = EmbeddedRuntime::open(config)?;
         stop_all(&containers, &data, systemd::extend).await?;
-        traffic::end(&args.run_dir).await;
+        traffic::stop(&args.run_dir).await;
         Ok(())
     })
 }

@@ -1,4 +1,4 @@
-//! Listening sockets that a traffic process passes on to the next one.
+//! Listening sockets that a companion passes on to its successor.
 //!
 //! A handshake under way belongs to one socket and is lost with it, also where another process has the port, too.
 //! So both have the same sockets. The kernel can move handshakes (`net.ipv4.tcp_migrate_req`), but that has led to
@@ -15,10 +15,10 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, s
 use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::unix::OwnedWriteHalf;
 
-use super::Ask;
-use super::link::{Numbered, written};
+use super::link::encode;
+use super::messages::Control;
 
-/// In one message; the kernel takes 253.
+/// In one message; the kernel accepts 253.
 pub(super) const SOCKETS_MAX: usize = 250;
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -43,13 +43,13 @@ pub(super) async fn write(
     to.write_all(&message[sent..]).await
 }
 
-/// All that the process behind `socket` listens on; nothing if it is of a release that does not know how.
+/// All that the process behind `socket` listens on; nothing if its release cannot lend sockets.
 pub(super) fn borrow(socket: &Path) -> io::Result<Vec<TcpListener>> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let (mut all, mut after) = (Vec::new(), None::<SocketAddr>);
     loop {
-        stream.write_all(&written(&Numbered { number: 1, content: Ask::Lend { after } })?)?;
+        stream.write_all(&encode(1, &Control::<()>::Lend { after })?)?;
         let sockets = receive(&mut stream)?;
         let Some(last) = sockets.last() else { return Ok(all) };
         after = Some(last.local_addr()?);
@@ -57,7 +57,7 @@ pub(super) fn borrow(socket: &Path) -> io::Result<Vec<TcpListener>> {
     }
 }
 
-/// The sockets that come with the next message; what it says is not of interest.
+/// The sockets that come with the next message; its content is skipped.
 fn receive(stream: &mut UnixStream) -> io::Result<Vec<TcpListener>> {
     let mut length = [0; 4];
     let mut space = nix::cmsg_space!([RawFd; SOCKETS_MAX]);
@@ -88,8 +88,8 @@ fn adopt(received: RawFd) -> OwnedFd {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Answer;
-    use super::super::link::read;
+    use super::super::link::Frame;
+    use super::super::messages::ControlReply;
     use super::*;
 
     /// More than fit into one message.
@@ -108,12 +108,14 @@ mod tests {
         let borrowed = tokio::task::spawn_blocking(move || borrow(&socket));
         let (mut reading, mut writing) = old.accept().await.unwrap().0.into_split();
         loop {
-            let asked = read::<Ask>(&mut reading).await.unwrap();
-            let Some(Ask::Lend { after }) = asked.content else { panic!("it asks for sockets") };
+            let request = Frame::read(&mut reading).await.unwrap().decode();
+            let Some((_, Control::<()>::Lend { after })) = request else {
+                panic!("it asks for sockets")
+            };
             let from = own.partition_point(|socket| Some(socket.local_addr().unwrap()) <= after);
             let some = &own[from..own.len().min(from + SOCKETS_MAX)];
-            let answer = written(&Numbered { number: 1, content: Answer::Done }).unwrap();
-            write(&mut writing, &answer, some).await.unwrap();
+            let reply = encode(1, &ControlReply::<(), ()>::Done).unwrap();
+            write(&mut writing, &reply, some).await.unwrap();
             if some.is_empty() {
                 break;
             }
