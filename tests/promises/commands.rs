@@ -1,5 +1,7 @@
 //! Commands, flags and environment variables, as the programs' own help tells them.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -7,12 +9,40 @@ use crate::lists::{Lines, NEEDS, Source};
 
 const PROGRAMS: [&str; 3] = ["clusterctl", "cluster-manager", "cluster-worker"];
 
+/// Options that a release showed and that are hidden now: program, option, variable and a value.
+const HIDDEN: [[&str; 4]; 2] = [
+    ["cluster-worker", "bridge", "CLUSTER_WORKER_BRIDGE", "VALUE"],
+    ["cluster-worker", "runtime", "CLUSTER_WORKER_RUNTIME", "embedded"],
+];
+
 pub fn lines(source: &Source) -> Lines {
     let mut lines = Lines::new();
     for program in PROGRAMS {
         of_command(&source.programs, &[program], &mut lines);
     }
+    for option in HIDDEN {
+        of_hidden(&source.programs, option, &mut lines);
+    }
     lines
+}
+
+/// The help does not show these, so the program is tried. Neither call gets beyond its command line.
+fn of_hidden(programs: &Path, [program, name, variable, value]: [&str; 4], lines: &mut Lines) {
+    let command = || {
+        let mut command = Command::new(programs.join(program));
+        command.env_clear();
+        command
+    };
+    let flag = format!("{program} --{name}");
+    let given = command().arg(format!("--{name}={value}")).arg("-h").output();
+    if given.expect("the program runs").status.success() {
+        lines.extend([format!("{flag}=VALUE"), format!("{flag}={value}")]);
+    }
+    // No option accepts what is not UTF-8, so a program that reads the variable refuses it.
+    let set = command().env(variable, OsStr::from_bytes(b"\xff")).output();
+    if String::from_utf8_lossy(&set.expect("the program runs").stderr).contains("invalid") {
+        lines.insert(format!("{flag} reads {variable}"));
+    }
 }
 
 /// A command and all below it.

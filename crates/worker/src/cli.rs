@@ -8,6 +8,7 @@ mod resources;
 mod run;
 mod setup;
 mod shutdown;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -62,6 +63,7 @@ enum Command {
     #[command(subcommand)]
     Image(image::ImageCommand),
     StopContainers(shutdown::StopArgs),
+    StopTraffic(traffic::StopArgs),
     #[command(hide = true)]
     Traffic(process::TrafficArgs),
     #[command(hide = true)]
@@ -148,8 +150,8 @@ pub(crate) struct RunArgs {
     /// Cgroup below which containers get theirs.
     #[arg(long, default_value = "/cluster", env = "CLUSTER_WORKER_CGROUP_PARENT")]
     cgroup_parent: PathBuf,
-    /// Device that containers are plugged into.
-    #[arg(long, default_value = "cluster0", env = "CLUSTER_WORKER_BRIDGE")]
+    /// Device that containers are plugged into. With another name the node has no router.
+    #[arg(long, hide = true, default_value = "cluster0", env = "CLUSTER_WORKER_BRIDGE")]
     bridge: String,
     /// Addresses of containers.
     #[arg(
@@ -167,9 +169,9 @@ pub(crate) struct RunArgs {
         env = "CLUSTER_WORKER_MESH_PORT",
     )]
     mesh_port: u16,
-    /// What runs containers.
+    /// What runs containers; there is only one choice.
     #[arg(
-        long, value_enum,
+        long, value_enum, hide = true,
         default_value_t = RuntimeChoice::Embedded,
         env = "CLUSTER_WORKER_RUNTIME",
     )]
@@ -275,6 +277,7 @@ pub fn main() -> ExitCode {
         (Some(Command::Join(args)), _) => setup::run(&args),
         (Some(Command::Image(command)), _) => image::run(command),
         (Some(Command::StopContainers(args)), _) => shutdown::run(args),
+        (Some(Command::StopTraffic(args)), _) => traffic::stop(&args),
         (Some(Command::Traffic(args)), _) => process::run(&args),
         (Some(Command::VolumePipe(args)), _) => pipe::run(&args),
         (Some(Command::VolumeRsync(args)), _) => enclosed::run(&args),
@@ -316,6 +319,14 @@ mod tests {
         let others = [("token", "CLUSTER_JOIN_TOKEN")];
         let unnamed = settings::unnamed(&Cli::command(), "CLUSTER_WORKER", &others);
         assert_eq!(unnamed, Vec::<String>::new());
+    }
+
+    #[test]
+    fn options_that_nobody_needs_are_accepted_but_not_shown() {
+        let line = "w --data-dir /d --bridge other0 --runtime embedded";
+        assert_eq!(Cli::try_parse_from(line.split(' ')).unwrap().run.unwrap().bridge, "other0");
+        let help = Cli::command().render_long_help().to_string();
+        assert!(!help.contains("--bridge") && !help.contains("--runtime"), "{help}");
     }
 
     #[test]

@@ -139,7 +139,7 @@ mod tests {
                 let Some(variable) = arg.get_env() else { continue };
                 let start = format!("#{}=", variable.to_string_lossy());
                 let lines = text.lines().filter(|line| line.starts_with(&start)).count();
-                assert_eq!(lines, 1, "{start}");
+                assert_eq!(lines, usize::from(!arg.is_hide_set()), "{start}");
             }
         }
     }

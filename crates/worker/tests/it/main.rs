@@ -10,4 +10,5 @@ mod membership;
 mod scenarios;
 mod shutdown;
 mod site;
+mod traffic;
 mod wellbeing;
