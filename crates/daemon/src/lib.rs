@@ -1,6 +1,6 @@
-//! What every daemon of ours needs and nobody wants to write twice: telemetry, a supervised tree
+//! What every daemon of ours needs and nobody wants to write twice: telemetry, metrics, a supervised tree
 //! of tasks, shutdown on signals, back-off, a lock on the data directory, durable small files,
-//! options from the environment, memory that is free again, mutexes, the date, and what is told to systemd.
+//! options from the environment, memory that is free again, mutexes, the date, and notifications to systemd.
 //!
 //! Nothing here knows what a cluster is. The crate depends on none of ours.
 
@@ -12,6 +12,7 @@ mod date;
 pub mod fsx;
 mod lock;
 pub mod memory;
+pub mod metrics;
 mod mutex;
 mod panics;
 mod scope;

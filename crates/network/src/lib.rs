@@ -15,6 +15,7 @@ mod containers;
 mod ipv6;
 mod kernel;
 pub mod mesh;
+pub mod metrics;
 pub mod names;
 pub mod router;
 

@@ -45,7 +45,7 @@ use cluster_daemon::lock;
 use tokio_util::sync::DropGuard;
 
 pub use config::{Error, HostPortError, Limits, MeshConfig, MeshStatus, PortStatus, threads};
-pub use counters::CountersSnapshot;
+pub use counters::Counters;
 pub use data::connect_worker;
 pub use endpoints::{Backend, Endpoints, PublishedPort};
 pub use host::HostPort;
@@ -54,6 +54,7 @@ pub use tls::{BoxStream, Handshake, IdentityTls, MeshStream, MeshTls};
 
 use self::core::Core;
 use self::listener::{Leads, Listener};
+use crate::metrics;
 
 /// A running mesh; clones share it. It stops, connections included, when the
 /// last one is dropped.
@@ -95,6 +96,11 @@ impl Mesh {
         let listener = core.listen(addr).map_err(|source| Error::Bind { addr, source })?;
         let bound = listener.local_addr();
         let mesh_addr = bound.map_err(|source| Error::Bind { addr, source })?;
+        // Weak: the core holds the registry.
+        let measured = Arc::downgrade(&core);
+        core.config.metrics.gauge(metrics::CONNECTIONS, &[], move || {
+            measured.upgrade().map_or(0, |core| core.table().all_open()) as f64
+        });
         let listener = Arc::new(listener);
         core.takes(&listener);
         core.serving.spawn(peer::run(core.clone(), listener));
@@ -267,7 +273,7 @@ impl Mesh {
         self.0.mesh_addr
     }
 
-    pub fn counters(&self) -> CountersSnapshot {
-        self.0.core.counters.snapshot()
+    pub fn counters(&self) -> &Counters {
+        &self.0.core.counters
     }
 }

@@ -62,6 +62,7 @@ enum Command {
     /// Images of this node, also beside a running worker.
     #[command(subcommand)]
     Image(image::ImageCommand),
+    Metrics(traffic::MetricsArgs),
     StopContainers(shutdown::StopArgs),
     StopTraffic(traffic::StopArgs),
     #[command(hide = true)]
@@ -276,6 +277,7 @@ pub fn main() -> ExitCode {
     let outcome = match (cli.command, cli.run) {
         (Some(Command::Join(args)), _) => setup::run(&args),
         (Some(Command::Image(command)), _) => image::run(command),
+        (Some(Command::Metrics(args)), _) => traffic::metrics(&args),
         (Some(Command::StopContainers(args)), _) => shutdown::run(args),
         (Some(Command::StopTraffic(args)), _) => traffic::stop(&args),
         (Some(Command::Traffic(args)), _) => process::run(&args),

@@ -18,7 +18,8 @@ mod start;
 #[cfg(test)]
 mod tests;
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -183,4 +184,28 @@ pub async fn stop_all<K: Kind>(run_dir: &Path) -> usize {
         link.closed().await;
     }
     all.len()
+}
+
+/// Why a single request to a companion failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error("connecting to {}", socket.display())]
+    Connect {
+        socket: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Call(#[from] CallError),
+}
+
+/// Sends one request to the process in `run_dir`, beside a worker or without one.
+pub async fn request<K: Kind>(
+    run_dir: &Path,
+    request: &K::Request,
+) -> Result<K::Reply, RequestError> {
+    let socket = Sockets::of::<K>(run_dir).current();
+    let link = Link::<K>::connect(&socket).await;
+    let link = link.map_err(|source| RequestError::Connect { socket, source })?;
+    Ok(link.request(request).await?)
 }

@@ -113,3 +113,11 @@ impl Names for Traffic {
 pub async fn stop(run_dir: &Path) -> usize {
     companion::stop_all::<TrafficKind>(run_dir).await
 }
+
+/// The metrics of the current traffic process, in Prometheus' text format. Those of a new process start at zero.
+pub async fn metrics(run_dir: &Path) -> anyhow::Result<String> {
+    match companion::request::<TrafficKind>(run_dir, &Request::Metrics).await? {
+        Reply::Metrics(text) => Ok(text),
+        other => anyhow::bail!("the process replied with {other:?}"),
+    }
+}

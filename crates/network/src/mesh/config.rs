@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
+use cluster_daemon::metrics::Registry;
 use serde::{Deserialize, Serialize};
 
 use super::ports::Port;
@@ -34,6 +35,8 @@ pub struct MeshConfig {
     /// It is told first which node comes, on a line of its own.
     pub names_senders: bool,
     pub limits: Limits,
+    /// Where the mesh registers its counters.
+    pub metrics: Registry,
 }
 
 /// Bounds; the defaults suit a machine, tests shorten them.
@@ -82,6 +85,7 @@ impl MeshConfig {
             worker: None,
             names_senders: false,
             limits: Limits::default(),
+            metrics: Registry::default(),
         }
     }
 }

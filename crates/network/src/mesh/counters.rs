@@ -1,54 +1,43 @@
-//! What the mesh counts about itself.
+//! The mesh's series in the registry of metrics; [`crate::metrics`] describes each.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use cluster_daemon::metrics::{Counter, Registry};
 
-macro_rules! counters {
-    ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// Running totals since the mesh started.
-        #[derive(Debug, Default)]
-        pub(super) struct Counters { $(pub(super) $name: AtomicU64),* }
+use crate::metrics;
 
-        /// The totals at one moment.
-        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-        pub struct CountersSnapshot { $($(#[$doc])* pub $name: u64),* }
+/// Running totals since the mesh started.
+#[derive(Debug)]
+pub struct Counters {
+    pub accepted: Counter,
+    pub connected: Counter,
+    pub retries: Counter,
+    pub failed: Counter,
+    pub aborted: Counter,
+    pub nodes_lost: Counter,
+    pub pool_hits: Counter,
+    pub pool_misses: Counter,
+    pub served: Counter,
+    pub refused: Counter,
+    pub rejected: Counter,
+    pub bytes_in: Counter,
+    pub bytes_out: Counter,
+}
 
-        impl Counters {
-            pub(super) fn snapshot(&self) -> CountersSnapshot {
-                CountersSnapshot { $($name: self.$name.load(Ordering::Relaxed)),* }
-            }
+impl Counters {
+    pub(super) fn register(registry: &Registry) -> Self {
+        Self {
+            accepted: registry.counter(metrics::ACCEPTED, &[]),
+            connected: registry.counter(metrics::ESTABLISHED, &[]),
+            retries: registry.counter(metrics::RETRIES, &[]),
+            failed: registry.counter(metrics::CONNECT_FAILURES, &[]),
+            aborted: registry.counter(metrics::ABORTED, &[]),
+            nodes_lost: registry.counter(metrics::LOST_NODES, &[]),
+            pool_hits: registry.counter(metrics::POOL, &["hit"]),
+            pool_misses: registry.counter(metrics::POOL, &["miss"]),
+            served: registry.counter(metrics::PEER_REQUESTS, &["served"]),
+            refused: registry.counter(metrics::PEER_REQUESTS, &["refused"]),
+            rejected: registry.counter(metrics::REJECTED, &[]),
+            bytes_in: registry.counter(metrics::BYTES, &["in"]),
+            bytes_out: registry.counter(metrics::BYTES, &["out"]),
         }
-    };
-}
-
-counters! {
-    /// Client connections accepted on published ports.
-    accepted,
-    /// Client connections that reached a backend.
-    connected,
-    /// Attempts at a further backend after one failed.
-    retries,
-    /// Client connections closed because no backend answered.
-    failed,
-    /// Connections cut because the backend or its node went away.
-    aborted,
-    /// Times all connections to a worker that had vanished were cut.
-    nodes_lost,
-    /// Connections to other workers that were ready before they were needed.
-    pool_hits,
-    /// Connections to other workers made while a client waited.
-    pool_misses,
-    /// Requests of other workers carried to a container here.
-    served,
-    /// Requests of other workers refused.
-    refused,
-    /// Connections on the mesh port that were no worker's.
-    rejected,
-    /// Bytes from clients to backends.
-    bytes_in,
-    /// Bytes from backends to clients.
-    bytes_out,
-}
-
-pub(super) fn add(counter: &AtomicU64, amount: u64) {
-    counter.fetch_add(amount, Ordering::Relaxed);
+    }
 }

@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 use super::caller::Caller;
 use super::channel::{Frame, Frames};
 use super::core::{Core, Open};
-use super::counters::add;
 use super::dial::{self, DatagramLeg, Leg};
 use super::inbox::{Ends, Inbox};
 use super::listener::Leads;
@@ -64,7 +63,7 @@ pub(super) async fn accept(core: &Arc<Core>, port: Port, leads: &Leads, inbox: A
             }
         }
         let Ok(turn) = core.flows.clone().try_acquire_owned() else {
-            add(&core.counters.failed, 1);
+            core.counters.failed.add(1);
             if warned_at.is_none_or(|at: Instant| at.elapsed() > WARNING_PERIOD) {
                 tracing::warn!(
                     port = port.number,
@@ -78,7 +77,7 @@ pub(super) async fn accept(core: &Arc<Core>, port: Port, leads: &Leads, inbox: A
             flows.retain(|_, flow| !flow.is_closed());
             swept_at = flows.len();
         }
-        add(&core.counters.accepted, 1);
+        core.counters.accepted.add(1);
         let (sender, queue) = mpsc::channel(WAITING_MAX);
         let _ = sender.try_send(datagram);
         flows.insert(ends, sender);
@@ -120,10 +119,10 @@ async fn serve(
         }
     };
     let Some((leg, open)) = found else {
-        add(&core.counters.failed, 1);
+        core.counters.failed.add(1);
         return;
     };
-    add(&core.counters.connected, 1);
+    core.counters.connected.add(1);
     carry(core, queue, leg, &back, &open).await;
 }
 
@@ -166,7 +165,7 @@ async fn carry(
         let heard = tokio::select! {
             datagram = queue.recv() => match datagram {
                 Some(datagram) => {
-                    add(&core.counters.bytes_in, datagram.len() as u64);
+                    core.counters.bytes_in.add(datagram.len() as u64);
                     if was_answered {
                         patience = SILENCE_IN_TALK;
                     }
@@ -176,7 +175,7 @@ async fn carry(
             },
             answer = leg.receive() => match answer {
                 Ok(answer) => {
-                    add(&core.counters.bytes_out, answer.len() as u64);
+                    core.counters.bytes_out.add(answer.len() as u64);
                     back.send(&answer).await;
                     was_answered = true;
                     Ok(())
@@ -287,7 +286,7 @@ async fn lead(
     let Some(attempt) = core.begin(Via::Peer(target), &preamble.task_id, None) else { return };
     let socket = socket(core, (ip, target.number).into(), &caller).await;
     let (Ok(socket), Some(open)) = (socket, attempt.promote()) else { return };
-    add(&core.counters.served, 1);
+    core.counters.served.add(1);
     let back = Back::Worker(out.clone(), flow);
     carry(core, queue, DatagramLeg::Container(socket), &back, &open).await;
 }

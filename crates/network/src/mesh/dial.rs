@@ -17,7 +17,6 @@ use tokio::time::{Instant as Deadline, sleep, sleep_until, timeout};
 use super::caller::Caller;
 use super::channel::{Channel, Flow};
 use super::core::{Core, Open};
-use super::counters::add;
 use super::endpoints::Backend;
 use super::pool::Ready;
 use super::ports::{Port, Protocol};
@@ -103,7 +102,7 @@ pub(super) async fn find(core: &Arc<Core>, port: Port, client: SocketAddr) -> Op
                 break;
             }
         }
-        add(&core.counters.retries, 1);
+        core.counters.retries.add(1);
     }
 }
 
@@ -120,7 +119,7 @@ async fn ask_each(core: &Arc<Core>, port: Port, client: SocketAddr, deadline: De
         let next = core.table().next(port, start, &tried, Instant::now());
         let Some(backend) = next else { return without };
         if !tried.is_empty() {
-            add(&core.counters.retries, 1);
+            core.counters.retries.add(1);
         }
         tried.insert(backend.task_id.clone());
         let remote = Some(backend.node_id.as_str()).filter(|id| *id != core.config.node_id);
@@ -222,7 +221,7 @@ async fn here(
 
 async fn worker(core: &Core, backend: &Backend, caller: &Caller) -> Result<BoxStream, Failure> {
     if let Some(ready) = core.pools.take(&backend.node_id) {
-        add(&core.counters.pool_hits, 1);
+        core.counters.pool_hits.add(1);
         match request(core, backend, ready, caller).await {
             // It may have died of old age or with the worker's last process,
             // which says nothing about the worker now.
@@ -232,7 +231,7 @@ async fn worker(core: &Core, backend: &Backend, caller: &Caller) -> Result<BoxSt
             result => return result,
         }
     }
-    add(&core.counters.pool_misses, 1);
+    core.counters.pool_misses.add(1);
     let ready = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
     request(core, backend, ready.map_err(Failure::Node)?, caller).await
 }

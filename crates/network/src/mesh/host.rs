@@ -10,7 +10,6 @@ use tokio::net::TcpStream;
 
 use super::caller::Caller;
 use super::core::Core;
-use super::counters::add;
 use super::dial::{self, StreamLeg};
 use super::ports::{Port, Protocol, Source};
 use super::relay;
@@ -44,7 +43,7 @@ pub(super) async fn serve(
     let Ok(visitor) = client.peer_addr() else { return };
     let caller = Caller::new(visitor, source);
     let Some((ip, open)) = core.begin_host(task_id) else {
-        add(&core.counters.failed, 1);
+        core.counters.failed.add(1);
         return reset_on_close(&client);
     };
     let dialed = tokio::select! {
@@ -53,12 +52,12 @@ pub(super) async fn serve(
     };
     match dialed {
         Ok(container) => {
-            add(&core.counters.connected, 1);
+            core.counters.connected.add(1);
             relay::client(core, client, StreamLeg::Container(container), &open).await;
         }
         Err(error) => {
             tracing::debug!(task_id, target, %error, "the container does not accept connections");
-            add(&core.counters.failed, 1);
+            core.counters.failed.add(1);
             reset_on_close(&client);
         }
     }

@@ -13,7 +13,6 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::core::Core;
-use super::counters::add;
 use super::dial::{self, Leg};
 use super::inbox::Inbox;
 use super::ports::{Port, Protocol, Source};
@@ -140,7 +139,7 @@ async fn take(
     };
     let permits = Arc::new(Semaphore::new(core.config.limits.connections_per_port));
     accept_each(&listener, &permits, cancel, |client, permit| {
-        add(&core.counters.accepted, 1);
+        core.counters.accepted.add(1);
         let (serving, core, leads) = (&core.serving, core.clone(), leads.clone());
         serving.spawn(async move {
             match leads {
@@ -203,10 +202,10 @@ async fn serve(core: &Arc<Core>, port: Port, client: TcpStream) {
         _ = client.ready(Interest::ERROR) => None,
     };
     let Some((Leg::Stream(leg), open)) = found else {
-        add(&core.counters.failed, 1);
+        core.counters.failed.add(1);
         reset_on_close(&client);
         return;
     };
-    add(&core.counters.connected, 1);
+    core.counters.connected.add(1);
     relay::client(core, client, leg, &open).await;
 }

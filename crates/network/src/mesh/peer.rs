@@ -15,7 +15,6 @@ use tokio::time::timeout;
 
 use super::caller::Caller;
 use super::core::{Core, Open};
-use super::counters::add;
 use super::listener::accept_each;
 use super::ports::Source;
 use super::preamble::{DATAGRAMS, LEN, NEWEST, PING, Preamble, Status, TO_WORKER};
@@ -52,7 +51,7 @@ async fn serve(core: &Arc<Core>, stream: TcpStream) -> io::Result<()> {
     let mut worker = match shaken.map_err(io::Error::from).and_then(|done| done) {
         Ok(worker) => worker,
         Err(error) => {
-            add(&core.counters.rejected, 1);
+            core.counters.rejected.add(1);
             return Err(error);
         }
     };
@@ -77,11 +76,11 @@ async fn serve(core: &Arc<Core>, stream: TcpStream) -> io::Result<()> {
     };
     reply(&mut worker, status as u8).await?;
     let Some((container, open)) = connected else {
-        add(&core.counters.refused, 1);
+        core.counters.refused.add(1);
         tracing::debug!(task_id = preamble.task_id, ?status, "another worker's request refused");
         return worker.shutdown().await;
     };
-    add(&core.counters.served, 1);
+    core.counters.served.add(1);
     relay::peer(core, worker, container, &open).await;
     Ok(())
 }
@@ -120,7 +119,7 @@ async fn read_preamble(core: &Core, worker: &mut BoxStream) -> io::Result<Option
         }
         let decoded = Preamble::decode(&bytes).map(Request::Connect);
         if decoded.is_none() {
-            add(&core.counters.rejected, 1);
+            core.counters.rejected.add(1);
         }
         return decoded.map(Some).ok_or(io::ErrorKind::InvalidData.into());
     }

@@ -22,7 +22,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::core::Core;
-use super::counters::add;
 use super::endpoints::Backend;
 use super::preamble::{LEN, PING};
 use super::table::Suspect;
@@ -232,7 +231,7 @@ impl Silence {
         if !self.is_cut && since.elapsed() >= core.config.limits.peer_timeout {
             self.is_cut = true;
             tracing::info!(node_id = pool.node_id, "worker is silent, cutting connections to it");
-            add(&core.counters.nodes_lost, 1);
+            core.counters.nodes_lost.add(1);
             core.table().lose_node(&pool.node_id);
         }
     }

@@ -15,7 +15,6 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use super::core::{Core, Open};
-use super::counters::add;
 use super::dial::StreamLeg;
 use super::socket::{let_pause, reset_on_close};
 use super::tls::BoxStream;
@@ -40,8 +39,8 @@ pub(super) async fn client(core: &Arc<Core>, mut client: TcpStream, leg: StreamL
     };
     match result {
         Ok((sent, received)) => {
-            add(&core.counters.bytes_in, sent);
-            add(&core.counters.bytes_out, received);
+            core.counters.bytes_in.add(sent);
+            core.counters.bytes_out.add(received);
         }
         Err(error) => {
             tracing::trace!(%error, "connection broke");
@@ -208,7 +207,7 @@ async fn carry(
     tokio::select! {
         result = both => result,
         () = cut.cancelled() => {
-            add(&core.counters.aborted, 1);
+            core.counters.aborted.add(1);
             Err(io::ErrorKind::ConnectionAborted.into())
         }
     }

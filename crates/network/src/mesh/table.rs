@@ -373,6 +373,11 @@ impl Table {
         self.usage.get(task_id).map_or(0, |usage| usage.open + usage.host)
     }
 
+    /// The open connections of all tasks.
+    pub fn all_open(&self) -> usize {
+        self.usage.values().map(|usage| usage.open + usage.host).sum()
+    }
+
     pub fn is_idle(&self, task_id: &str) -> bool {
         !self.usage.contains_key(task_id)
     }

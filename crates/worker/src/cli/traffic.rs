@@ -1,15 +1,21 @@
 //! Commands for the traffic process of this node, which outlives its worker.
 
+use std::io::Write as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
 use cluster_daemon::{DataDirLock, LockError};
 use cluster_setup::command::say;
 use tokio::runtime::Builder;
+use tokio::time::timeout;
 
 use super::setup::DATA_DIR;
 use crate::traffic;
+
+/// Scripts run the command again and again; they must not pile up behind a process that hangs.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// End the process that serves this node's published ports and names, and cut its connections.
 ///
@@ -20,6 +26,13 @@ pub(super) struct StopArgs {
     /// Where this node keeps everything.
     #[arg(long, value_name = "DIR", env = "CLUSTER_WORKER_DATA_DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
+    #[command(flatten)]
+    run: RunDir,
+}
+
+/// Print the metrics of this node's published ports, in Prometheus' text format.
+#[derive(Debug, Args)]
+pub(super) struct MetricsArgs {
     #[command(flatten)]
     run: RunDir,
 }
@@ -48,6 +61,12 @@ pub(super) fn stop(args: &StopArgs) -> anyhow::Result<()> {
         _ => say("the traffic process has stopped"),
     }
     Ok(())
+}
+
+pub(super) fn metrics(args: &MetricsArgs) -> anyhow::Result<()> {
+    let request = async { timeout(METRICS_TIMEOUT, traffic::metrics(&args.run.run_dir)).await? };
+    let text = block_on(request)?.context("reading the metrics of the traffic process")?;
+    Ok(std::io::stdout().write_all(text.as_bytes())?)
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {

@@ -1,9 +1,7 @@
 //! Both sides of a companion in one process, with a kind that only keeps a set of words.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;

@@ -71,6 +71,8 @@ pub enum Request {
     Remove {
         nodes: HashSet<String>,
     },
+    /// Requests the process's metrics, in Prometheus' text format.
+    Metrics,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -80,6 +82,7 @@ pub enum Reply {
     Version(u64),
     Count(usize),
     PortTaken(HostPortError),
+    Metrics(String),
 }
 
 /// What the worker wants of the process.
@@ -121,7 +124,7 @@ impl Kind for TrafficKind {
             }
             Request::CloseHost { task } => drop(wanted.host.remove(task)),
             Request::Remove { nodes } => wanted.removed.clone_from(nodes),
-            Request::Unanswered { .. } | Request::Drained { .. } => {}
+            Request::Unanswered { .. } | Request::Drained { .. } | Request::Metrics => {}
         }
     }
 
@@ -149,14 +152,14 @@ mod tests {
             r#"[{"set_local":{"task":"t","ip":"10.192.0.18"}},{"remove_local":{"task":"t"}},"#,
             r#"{"keep_local":{"tasks":["t"]}},{"unanswered":{"task":"t"}},"#,
             r#"{"open_host":{"task":"t","ports":[],"insist":true}},{"close_host":{"task":"t"}},"#,
-            r#"{"drained":{"task":"t"}},{"remove":{"nodes":["n"]}}]"#,
+            r#"{"drained":{"task":"t"}},{"remove":{"nodes":["n"]}},"metrics"]"#,
         );
         assert_eq!(to_string(&from_str::<Vec<Request>>(requests).unwrap()).unwrap(), requests);
         let names = to_string(&Request::SetNames(Arc::default())).unwrap();
         assert!(names.starts_with(r#"{"know":{"#), "{names}");
         let endpoints = to_string(&Request::Follow(Arc::default())).unwrap();
         assert!(endpoints.starts_with(r#"{"follow":{"#), "{endpoints}");
-        let replies = r#"["done",{"version":7},{"count":2}]"#;
+        let replies = r#"["done",{"version":7},{"count":2},{"metrics":""}]"#;
         assert_eq!(to_string(&from_str::<Vec<Reply>>(replies).unwrap()).unwrap(), replies);
     }
 

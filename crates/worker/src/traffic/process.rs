@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use async_trait::async_trait;
 use clap::Args;
+use cluster_daemon::metrics::Registry;
 use cluster_daemon::telemetry::{self, LogFormat};
 use cluster_daemon::{chain, lock, memory};
 use cluster_identity::{Identity, TlsIdentity};
@@ -74,6 +75,7 @@ fn runtime_of(threads: usize) -> anyhow::Result<Runtime> {
 struct Serving {
     tls: TlsIdentity,
     mesh: Mesh,
+    metrics: Registry,
     resolver: Option<Resolver>,
     stop_resolver: CancellationToken,
     removed: Mutex<HashSet<String>>,
@@ -92,6 +94,7 @@ impl Service<TrafficKind> for Serving {
         let tls = TlsIdentity::new(Identity::load_any_age(&settings.identity)?)?;
         let node_id = tls.identity().node_id.clone();
         let mut config = MeshConfig::new(node_id, settings.mesh);
+        let metrics = config.metrics.clone();
         config.publish_addr = settings.publish;
         config.worker.clone_from(&settings.worker);
         config.names_senders = settings.names_senders;
@@ -113,7 +116,7 @@ impl Service<TrafficKind> for Serving {
         let mesh = Mesh::start_beside(config, Arc::new(IdentityTls::new(&tls)), lent).await;
         let mesh = mesh.context("field `--mesh-port`: another process may be using it")?;
         tokio::spawn(renew(tls.clone(), settings.identity.clone()));
-        Ok(Self { tls, mesh, resolver, stop_resolver, removed: Mutex::default() })
+        Ok(Self { tls, mesh, metrics, resolver, stop_resolver, removed: Mutex::default() })
     }
 
     async fn handle(&self, request: Request, wanted: &Mutex<Wanted>) -> Reply {
@@ -138,6 +141,7 @@ impl Service<TrafficKind> for Serving {
             Request::CloseHost { task } => mesh.close_host(&task).await,
             Request::Drained { task } => mesh.drained(&task).await,
             Request::Remove { nodes } => self.remove(nodes),
+            Request::Metrics => return Reply::Metrics(self.metrics.render()),
         }
         Reply::Done
     }

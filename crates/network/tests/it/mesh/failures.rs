@@ -36,8 +36,8 @@ async fn clients_do_not_notice_dead_backends() {
     for n in 0..10 {
         assert_eq!(world.ask(n % 2).await.unwrap(), "c");
     }
-    assert!(world.workers[0].mesh.counters().retries > 0);
-    assert_eq!(world.workers[0].mesh.counters().failed, 0);
+    assert!(world.workers[0].mesh.counters().retries.get() > 0);
+    assert_eq!(world.workers[0].mesh.counters().failed.get(), 0);
 }
 
 #[tokio::test]
@@ -49,7 +49,7 @@ async fn without_a_backend_a_client_is_refused_at_once_and_the_port_stays() {
         let error = within(stream.read_u8()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     }
-    assert_eq!(world.workers[0].mesh.counters().failed, 3);
+    assert_eq!(world.workers[0].mesh.counters().failed.get(), 3);
     let container = world.container(0, "a").await;
     world.publish(&[&container]).await;
     assert_eq!(world.ask(0).await.unwrap(), "a");
@@ -65,10 +65,10 @@ async fn visitors_wait_for_a_worker_that_starts_again() {
     // Nobody listens there, and the worker has not heard of the task when it does.
     world.workers[0].mesh.apply(snapshot.clone()).await;
     let (asked, started) = tokio::join!(world.ask(0), async {
-        until("it is asked for", || world.workers[0].mesh.counters().pool_misses > 0).await;
+        until("it is asked for", || world.workers[0].mesh.counters().pool_misses.get() > 0).await;
         let (_, frozen) = watch::channel(false);
         freezable(mesh_addr, world.workers[1].mesh.mesh_addr(), frozen).await;
-        until("the task is not known", || world.workers[1].mesh.counters().refused > 0).await;
+        until("the task is not known", || world.workers[1].mesh.counters().refused.get() > 0).await;
         world.workers[1].mesh.apply(snapshot).await
     });
     assert_eq!((asked.unwrap(), started), ("a".to_owned(), 1));
@@ -83,7 +83,7 @@ async fn a_container_that_refuses_is_not_waited_for() {
     for worker in [1, 0] {
         world.workers[worker].mesh.apply(snapshot.clone()).await;
         assert_eq!(world.ask(worker).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
-        assert_eq!(world.workers[worker].mesh.counters().retries, 0);
+        assert_eq!(world.workers[worker].mesh.counters().retries.get(), 0);
     }
 }
 
@@ -226,7 +226,7 @@ async fn garbage_on_the_mesh_port_harms_nobody() {
         let mut rest = Vec::new();
         let _ = within(stream.read_to_end(&mut rest)).await;
     }
-    until("all rejected", || mesh.counters().rejected == 4).await;
+    until("all rejected", || mesh.counters().rejected.get() == 4).await;
     assert_eq!(world.ask(0).await.unwrap(), "a");
 }
 
@@ -251,7 +251,7 @@ async fn another_worker_reaches_only_what_is_published_here() {
         let status = within(stream.read_u8()).await.unwrap();
         assert_eq!(status, expected, "{task}:{target}");
     }
-    assert_eq!(world.workers[0].mesh.counters().refused, 4);
+    assert_eq!(world.workers[0].mesh.counters().refused.get(), 4);
 }
 
 #[tokio::test]

@@ -45,5 +45,5 @@ async fn who_is_connecting_meanwhile_gets_an_answer() {
     let mut name = [0; 2];
     within(client.read_exact(&mut name)).await.unwrap();
     assert_eq!(&name, b"a\n");
-    assert_eq!(new.counters().connected, 1);
+    assert_eq!(new.counters().connected.get(), 1);
 }

@@ -84,9 +84,9 @@ async fn two_hundred_connections_at_once_lose_no_byte() {
         assert_eq!(container.accepted.load(Ordering::SeqCst), 100);
     }
     let counters = world.workers[0].mesh.counters();
-    assert_eq!((counters.connected, counters.failed), (100, 0));
+    assert_eq!((counters.connected.get(), counters.failed.get()), (100, 0));
     // Clients may notice the end first.
-    let counted = || world.workers[0].mesh.counters().bytes_in;
+    let counted = || world.workers[0].mesh.counters().bytes_in.get();
     until("all bytes to be counted", || counted() == 100 * 100_000).await;
 }
 
@@ -99,7 +99,7 @@ async fn a_ready_connection_is_used_when_there_is_one() {
     // The pool fills in the background, so early clients may miss it.
     for _ in 0..100 {
         world.ask(0).await.unwrap();
-        if mesh.counters().pool_hits >= 5 {
+        if mesh.counters().pool_hits.get() >= 5 {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
