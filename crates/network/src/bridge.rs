@@ -145,7 +145,7 @@ impl Bridge {
             lasting,
             notices: watch::Sender::default(),
         };
-        inner.tell(found);
+        inner.set_notices(found);
         Ok(Bridge(Arc::new(inner)))
     }
 
@@ -168,7 +168,7 @@ impl Bridge {
     pub async fn look(&self) {
         let (inner, nobody) = (&self.0, Entrance::default());
         match inner.upkeep.look(&inner.config, &nobody, &inner.netlink).await {
-            Ok(found) => self.0.tell(found),
+            Ok(found) => self.0.set_notices(found),
             Err(error) => {
                 tracing::warn!(%error, "the container network cannot be looked after");
             }
@@ -258,7 +258,7 @@ impl Bridge {
 
 impl Inner {
     /// Notes what is wrong now; what is news goes to the log.
-    fn tell(&self, found: Vec<Notice>) {
+    fn set_notices(&self, found: Vec<Notice>) {
         let bridge = &self.config.bridge_name;
         self.notices.send_if_modified(|told| {
             let now: Vec<Notice> = self.lasting.iter().cloned().chain(found).collect();

@@ -6,7 +6,7 @@
 //! - [`bridge`]: the one network of a node alone, for containers that are not in the router.
 //!
 //! All are fed with whole snapshots or plain ids and know nothing of the cluster's objects: no specs, no state
-//! machine, no gRPC. What a worker was told by a manager enters here as [`router::Wanted`],
+//! machine, no gRPC. What a worker receives from a manager enters here as [`router::Wanted`],
 //! [`names::Directory`] and [`mesh::Endpoints`]; what runs on the machine is read back from the kernel, never
 //! from a file of our own.
 

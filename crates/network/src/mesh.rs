@@ -217,8 +217,8 @@ impl Mesh {
         self.0.core.table().open(task_id)
     }
 
-    /// Connections that the task's container, which is here, closed without an answer to what came last:
-    /// whoever asked was cut off.
+    /// Connections that the task's container, which is here, closed without replying to the last bytes:
+    /// their clients were cut off.
     pub fn unanswered(&self, task_id: &str) -> usize {
         self.0.core.table().unanswered(task_id)
     }
@@ -244,7 +244,7 @@ impl Mesh {
         self.0.core.table().keep_local(tasks);
     }
 
-    /// Takes in nothing new from here on, neither from clients nor from other workers, and waits
+    /// Accepts nothing new from here on, neither from clients nor from other workers, and waits
     /// until nothing is open. Put a deadline on it: clients may stay for ever.
     pub async fn leave(&self) {
         let core = &self.0.core;
@@ -268,7 +268,7 @@ impl Mesh {
         MeshStatus { ports: ports.collect(), version: *self.0.core.version.borrow() }
     }
 
-    /// Where other workers reach this one; tells the port when the kernel chose.
+    /// Where other workers reach this one; with the real port if the kernel chose it.
     pub fn mesh_addr(&self) -> SocketAddr {
         self.0.mesh_addr
     }

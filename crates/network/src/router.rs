@@ -7,11 +7,11 @@
 //!
 //! # How a worker uses it
 //!
-//! 1. [`attempt`] tells whether the machine can: it needs `nft`, and a kernel with VXLAN. [`encrypter`] tells
-//!    whether it can be in encrypted networks.
-//! 2. [`Router::ensure`] at the start, in the machine's namespace, then [`Router::keep`] in the background,
-//!    which puts right what others change. What a predecessor left goes on working: [`addresses()`] tells which
-//!    addresses its tasks have.
+//! 1. [`attempt`] checks whether the machine can have a router: it needs `nft`, and a kernel with VXLAN. [`encrypter`]
+//!    checks whether it can be in encrypted networks.
+//! 2. [`Router::ensure`] at the start, in the machine's namespace, then [`Router::keep`] in the background, which
+//!    repairs what other programs change. What a predecessor left goes on working: [`addresses()`] returns the
+//!    addresses of its tasks.
 //! 3. [`namespace`] for each new task, before its container is made.
 //! 4. [`Router::want`] with everything, whenever anything changes. When it returns, it is in effect: only then
 //!    start the container, or send a stop signal to a task that just left [`Wanted::services`].
@@ -20,18 +20,18 @@
 //! | when | what changes in [`Wanted`] | what tasks see |
 //! | --- | --- | --- |
 //! | a task is ready | it joins its `services` | new connections |
-//! | a task shall end | it leaves its `services` | open connections go on, datagrams go elsewhere |
+//! | a task is to end | it leaves its `services` | open connections go on, datagrams go elsewhere |
 //! | a task ended a second ago | it leaves `tasks` | connections to it are refused at once |
 //! | tasks of a node are given up | the node leaves `nodes` | open connections end with an error |
 //!
-//! In that second the last words of its programs arrive. The machine itself has no route to tasks. Whoever wants to
-//! reach one from here, such as a published port or a probe, does so through the [`Door`].
+//! In that second the last packets of its programs arrive. The machine itself has no route to tasks. Published ports,
+//! probes and other callers on this machine reach them through the [`Door`].
 //!
-//! # What managers have to say
+//! # What managers must send
 //!
-//! - Of each member: id, the address where other members reach it, its MTU there ([`Router::mtu`], told by the
-//!   worker), its public key, and its blocks in all networks that this node has tasks in. Members whose tasks are
-//!   given up are left out until they come back.
+//! - Of each member: id, the address where other members reach it, its MTU there ([`Router::mtu`], reported by the
+//!   worker), its public key, and its blocks in all networks that this node has tasks in. Members whose tasks are given
+//!   up are left out until they come back.
 //! - Of each network that this node has tasks in: id, name, subnets, whether it is internal, whether it is
 //!   encrypted.
 //! - The pool that networks are made from, and subnets that users chose themselves.
@@ -42,12 +42,11 @@
 //!
 //! # How it works
 //!
-//! A packet finds a route only if the packet filter marked it, and it marks what may pass: see `rules.rs`.
-//! So a missing filter lets nothing through. [`Wanted`] is compared with the kernel, which is the only record.
-//! People look with `ip netns exec cluster nft list ruleset` and
-//! `ip netns exec cluster ip route show table 100`.
+//! A packet finds a route only if the packet filter marked it, and the filter marks what may pass: see `rules.rs`. So a
+//! missing filter lets nothing through. [`Wanted`] is compared with the kernel, which is the only record. To inspect
+//! it, run `ip netns exec cluster nft list ruleset` and `ip netns exec cluster ip route show table 100`.
 //!
-//! Two devices lead to other nodes: `tunnel` for clear networks, `wireguard` for encrypted ones. The filter takes
+//! Two devices lead to other nodes: `tunnel` for clear networks, `wireguard` for encrypted ones. The filter accepts
 //! addresses of a network from its own device only.
 //!
 //! Networks with IPv6 have the same in a second family: each address has one behind the cluster's prefix
@@ -102,11 +101,11 @@ use crate::{BridgeConfig, Notice, Subnet};
 use compare::State;
 use direct::Probes;
 use error::at;
-use place::Place;
+use place::RouterNetns;
 
 /// The router's address for tasks: their gateway, and their resolver.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
-/// Where Docker's name server is for containers. Programs are told so in their settings.
+/// Docker's address for the name server of containers, which some programs have in their settings.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const GATEWAY_MAC: [u8; 6] = [0x02, 0x42, 169, 254, 1, 1];
 
@@ -124,23 +123,23 @@ const ENCRYPTED_HEADERS: [u32; 2] = [60, 80];
 /// The table with the routes, and the mark of packets that may use it.
 const TABLE: u8 = 100;
 const MARK: u32 = 1;
-/// Packets of tasks that the filter forbids: who sent them is told at once. What has no mark at all may have come while the
-/// filter was not whole, and is lost as on any network: what matters is sent again.
+/// Packets of tasks that the filter forbids: their sender gets an error at once. A packet without any mark may have
+/// come while the filter was incomplete. It is dropped, as on any network, and its sender can repeat it.
 const REFUSED_MARK: u32 = 4;
 const LOST_TABLE: u8 = 102;
-/// Answers to sockets of ours that speak in the name of visitors: the table that keeps them here.
+/// Replies to our sockets that use a visitor's address, and the table that delivers them here.
 const VISITORS_TABLE: u8 = 101;
 const VISITORS_MARK: u32 = 2;
-/// Packets that leave for another address than they were sent to. Their way is chosen then. Before Linux 5.16 the mark
-/// stays on the tunnel's packets, so it is none that rules of the machine may know.
+/// Packets that leave for another address than they were sent to. Their route is chosen then. Before Linux 5.16 the
+/// mark stays on the tunnel's packets, so it must be one that no rule of the machine uses.
 const TRANSLATED_MARK: u32 = 0x7a5c_0003;
 
-/// Changes come in crowds; those of the machine are often of others and not about us.
+/// Changes come in bursts, and those of the machine often do not concern us.
 const PAUSE: Duration = Duration::from_millis(100);
 const MACHINE_PAUSE: Duration = Duration::from_millis(800);
-/// Until the short ways follow a change: starts of tasks come first.
+/// The delay before the short ways follow a change: starts of tasks come first.
 const SHORTCUT_PAUSE: Duration = Duration::from_millis(200);
-/// Without a change, in case one was not told.
+/// Without a change, in case a notification was lost.
 const PERIOD: Duration = Duration::from_secs(30);
 /// After a failure.
 const RETRY: Duration = Duration::from_secs(3);
@@ -162,13 +161,13 @@ pub struct RouterConfig {
     pub encrypted_port: u16,
     /// UDP port that packets of open connections are sent from in clear networks. Nobody sends to it.
     pub shortcut_port: u16,
-    /// TCP port at which members pass on connections to published ports. The router only tells who closes it.
+    /// TCP port at which members pass on connections to published ports. The router only reports filters that block it.
     pub mesh_port: u16,
     /// Name by which a program that encrypts is found. It is also that of its device until the router has it.
     pub program: String,
     /// None where the machine cannot encrypt.
     pub encryption: Option<Encryption>,
-    /// Where other machines on the same network take packets of tasks without a tunnel, they get them so.
+    /// Sends packets of tasks without a tunnel to machines on the same network that accept them.
     pub direct: bool,
     /// The machine's end of the cable that these packets take.
     pub direct_device: String,
@@ -218,7 +217,7 @@ struct Inner {
     changes: Changes,
     generation: Generation,
     notices: watch::Sender<Vec<Notice>>,
-    place: Place,
+    place: RouterNetns,
     door: Door,
     state: tokio::sync::Mutex<State>,
     /// Finds out who is reached without a tunnel.
@@ -235,7 +234,7 @@ impl Router {
     pub async fn ensure(config: RouterConfig) -> Result<Self, Error> {
         let machine = Netlink::open().map_err(at("opening a netlink socket"))?;
         let upkeep = Upkeep::begin().map_err(at("listening for changes"))?;
-        let place = Place::open(&config.netns).await?;
+        let place = RouterNetns::open(&config.netns).await?;
         let own = || place.netns.try_clone();
         let probes = Probes::begin(own().map_err(at("opening sockets"))?);
         let door = own().and_then(Door::of);
@@ -264,7 +263,7 @@ impl Router {
         })))
     }
 
-    /// Makes it so. What makes no sense is refused whole.
+    /// Puts `wanted` into effect. An invalid value is refused as a whole.
     pub async fn want(&self, wanted: Wanted) -> Result<Unconnected, Error> {
         let mut state = self.0.state.lock().await;
         if let Err(error) = wanted.check() {
@@ -276,21 +275,21 @@ impl Router {
         self.0.compare(&mut state).await
     }
 
-    /// Compares what is wanted with what the kernel has, and makes it so again.
+    /// Compares what is wanted with what the kernel has, and repairs the differences.
     pub async fn look(&self) -> Result<Unconnected, Error> {
         let mut state = self.0.state.lock().await;
         state.doubt();
         self.0.compare(&mut state).await
     }
 
-    /// Encrypts with another key from now on. Peers take nothing from here until they were told it.
+    /// Encrypts with another key from now on. Peers accept nothing from here until they have received it.
     pub async fn rekey(&self, key: PrivateKey) -> Result<Unconnected, Error> {
         let mut state = self.0.state.lock().await;
         state.rekey(key);
         self.0.compare(&mut state).await
     }
 
-    /// Does so after every change of others and from time to time. Does not end.
+    /// Compares after every change by other programs, and from time to time. Does not end.
     pub async fn keep(&self) {
         tokio::join!(self.keep_rules(), self.keep_everything(), self.keep_shortcuts());
     }
@@ -300,9 +299,9 @@ impl Router {
         loop {
             tokio::select! {
                 () = self.0.news.notified() => tokio::time::sleep(SHORTCUT_PAUSE).await,
-                // Who is not reached any more gets nothing until the way is another one.
+                // A peer that is no longer reached directly gets nothing until its route has changed.
                 _ = reached.changed() => {
-                    told(self.0.compare(&mut *self.0.state.lock().await).await);
+                    log_outcome(self.0.compare(&mut *self.0.state.lock().await).await);
                 }
                 () = tokio::time::sleep(PERIOD) => {}
             }
@@ -318,7 +317,7 @@ impl Router {
         self.0.shorten(&mut *self.0.state.lock().await).await
     }
 
-    /// While the router's rules are missing its tasks are cut off, so nothing else is looked at first.
+    /// While the router's rules are missing its tasks are cut off, so they are checked first.
     async fn keep_rules(&self) {
         loop {
             let _ = self.0.place.changes.next().await;
@@ -328,9 +327,9 @@ impl Router {
                 tracing::warn!("the device of encrypted networks is gone: making it again");
                 state.doubt();
             }
-            // The router hears of its own changes too.
+            // The router is notified of its own changes too.
             if is_cut_off || state.is_changed(&self.0.place) {
-                told(self.0.compare(&mut state).await);
+                log_outcome(self.0.compare(&mut state).await);
             }
             drop(state);
             tokio::time::sleep(PAUSE).await;
@@ -339,14 +338,14 @@ impl Router {
 
     async fn keep_everything(&self) {
         loop {
-            let is_done = told(self.look().await);
+            let is_done = log_outcome(self.look().await);
             tokio::time::sleep(MACHINE_PAUSE).await;
             let period = if is_done { PERIOD } else { RETRY };
             let _ = tokio::time::timeout(period, self.0.changes.next()).await;
         }
     }
 
-    /// What other programs on this machine are in the way of.
+    /// What other programs on this machine obstruct.
     pub fn notices(&self) -> watch::Receiver<Vec<Notice>> {
         self.0.notices.subscribe()
     }
@@ -383,8 +382,8 @@ async fn device_of<'a>(
     Ok(links.iter().find(|link| Some(link.index) == holder))
 }
 
-/// Logs what is not as wanted. Answers whether all is.
-fn told(compared: Result<Unconnected, Error>) -> bool {
+/// Logs what is not as wanted. Returns whether everything is.
+fn log_outcome(compared: Result<Unconnected, Error>) -> bool {
     match compared {
         Ok(unconnected) => {
             for (task_id, error) in &unconnected {
@@ -416,7 +415,7 @@ pub async fn addresses(path: &Path) -> io::Result<Vec<Ipv4Addr>> {
     Ok(found.into_iter().map(|(address, _)| address).collect())
 }
 
-/// Lets go of a container's namespace; it may be gone already.
+/// Releases a container's namespace; it may be gone already.
 pub fn release(path: &Path) -> io::Result<()> {
     netns::release(path)
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use super::passage::{Obstacle, Ports, Way};
+use super::passage::{Obstacle, Ports, Purpose};
 use super::{Attachment, Subnet};
 use crate::kernel::nft;
 
@@ -119,9 +119,9 @@ impl Notice {
     pub(super) fn of(obstacle: Obstacle) -> Self {
         let Obstacle { way, place, remedy, .. } = obstacle;
         match way {
-            Way::Out | Way::Back => Notice::ForwardDropped { place, remedy },
-            Way::Here => Notice::PortsClosed { place, remedy },
-            Way::Ports(ports) => Notice::NodesShutOut { ports, place, remedy },
+            Purpose::Out | Purpose::Back => Notice::ForwardDropped { place, remedy },
+            Purpose::Here => Notice::PortsClosed { place, remedy },
+            Purpose::Ports(ports) => Notice::NodesShutOut { ports, place, remedy },
         }
     }
 }

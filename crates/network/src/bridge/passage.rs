@@ -14,7 +14,7 @@ use crate::kernel::nft;
 
 /// What a packet wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum Purpose {
     /// From a container to another machine.
     Out,
     /// The answer to that.
@@ -76,7 +76,7 @@ pub struct Entrance {
 /// A filter of somebody else that ends packets on their way.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
-    pub way: Way,
+    pub way: Purpose,
     /// Family, table and chain.
     pub place: String,
     /// The commands that let them pass, for whoever keeps the filter.
@@ -104,7 +104,7 @@ enum Keeper {
     Hand,
 }
 
-const CONTAINERS: [Way; 3] = [Way::Out, Way::Back, Way::Here];
+const CONTAINERS: [Purpose; 3] = [Purpose::Out, Purpose::Back, Purpose::Here];
 /// Where ufw looks after all rules of its user, and before it logs and drops.
 const UFW_LAST: &str = "ufw-after-forward";
 const UFW: [&str; 2] = [UFW_LAST, "ufw-after-input"];
@@ -117,34 +117,34 @@ const FIREWALLD: [&str; 3] = ["INPUT_ZONES", "FORWARD_ZONES", "FORWARD_IN_ZONES"
 
 impl Path<'_> {
     /// With a port, for those that go to one.
-    fn packet(&self, way: Way, port: Option<u16>) -> Packet<'_> {
+    fn packet(&self, way: Purpose, port: Option<u16>) -> Packet<'_> {
         let (bridge, uplink) = (Some(self.bridge), self.uplink);
         let (hook, from, to) = match way {
-            Way::Out => (Hook::Forward, bridge, uplink),
-            Way::Back => (Hook::Forward, uplink, bridge),
-            Way::Here => (Hook::Input, bridge, None),
-            Way::Ports(_) => (Hook::Input, uplink, None),
+            Purpose::Out => (Hook::Forward, bridge, uplink),
+            Purpose::Back => (Hook::Forward, uplink, bridge),
+            Purpose::Here => (Hook::Input, bridge, None),
+            Purpose::Ports(_) => (Hook::Input, uplink, None),
         };
         let protocol = match way {
-            Way::Ports(ports) => ports.protocol,
+            Purpose::Ports(ports) => ports.protocol,
             _ => Protocol::Tcp,
         };
         Packet {
             hook,
             from,
             to,
-            source: matches!(way, Way::Out | Way::Here).then_some(self.subnet),
+            source: matches!(way, Purpose::Out | Purpose::Here).then_some(self.subnet),
             protocol,
             port,
-            answers: way == Way::Back,
+            answers: way == Purpose::Back,
             // It may be open to the machines that matter.
-            doubted: matches!(way, Way::Ports(_)),
+            doubted: matches!(way, Purpose::Ports(_)),
         }
     }
 
     /// Where packets on this way end. Neighbouring ports that end in the same place are one way.
-    fn losses(&self, way: Way, filters: &Filters) -> Vec<(Way, Loss)> {
-        let Way::Ports(ports) = way else {
+    fn losses(&self, way: Purpose, filters: &Filters) -> Vec<(Purpose, Loss)> {
+        let Purpose::Ports(ports) = way else {
             let losses = filters.losses(&self.packet(way, None)).into_iter();
             return losses.map(|loss| (way, loss)).collect();
         };
@@ -159,7 +159,7 @@ impl Path<'_> {
                 }
             }
         }
-        found.into_iter().map(|(ports, loss)| (Way::Ports(ports), loss)).collect()
+        found.into_iter().map(|(ports, loss)| (Purpose::Ports(ports), loss)).collect()
     }
 
     /// Whatever is in the way of containers; one for each filter and remedy.
@@ -178,12 +178,12 @@ impl Path<'_> {
     /// Whatever keeps other nodes out.
     pub fn at(&self, entrance: &Entrance, filters: &Filters) -> Vec<Obstacle> {
         let path = Path { uplink: entrance.device.as_deref().or(self.uplink), ..*self };
-        let ways = entrance.ports.iter().map(|ports| Way::Ports(*ports));
+        let ways = entrance.ports.iter().map(|ports| Purpose::Ports(*ports));
         ways.flat_map(|way| path.on(way, filters)).collect()
     }
 
     /// Whatever is in this way.
-    pub fn on(&self, way: Way, filters: &Filters) -> Vec<Obstacle> {
+    pub fn on(&self, way: Purpose, filters: &Filters) -> Vec<Obstacle> {
         let is_free = self.is_free(filters);
         let told = self.losses(way, filters).into_iter().map(|(way, loss)| {
             let keeper = keeper(&loss, filters);
@@ -199,7 +199,7 @@ impl Path<'_> {
 
     /// Whether the machine itself may open connections as it likes.
     fn is_free(&self, filters: &Filters) -> bool {
-        let out = self.packet(Way::Out, None);
+        let out = self.packet(Purpose::Out, None);
         let own = Packet { hook: Hook::Output, from: None, source: None, ..out };
         filters.losses(&own).is_empty()
     }
@@ -261,27 +261,34 @@ fn iptables(dialect: Dialect) -> &'static str {
 }
 
 /// What iptables calls packets on this way.
-fn selected(way: Way, bridge: &str) -> String {
+fn selected(way: Purpose, bridge: &str) -> String {
     match way {
-        Way::Out | Way::Here => format!("-i {bridge} -j ACCEPT"),
-        Way::Back => format!("-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"),
-        Way::Ports(ports) => {
+        Purpose::Out | Purpose::Here => format!("-i {bridge} -j ACCEPT"),
+        Purpose::Back => {
+            format!("-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT")
+        }
+        Purpose::Ports(ports) => {
             format!("-p {} --dport {} -j ACCEPT", ports.protocol(), ports.range(':'))
         }
     }
 }
 
 /// The program and its arguments that let packets pass, where that is nobody's decision but ours.
-fn opening(keeper: Keeper, loss: &Loss, way: Way, bridge: &str) -> Option<(&'static str, String)> {
+fn opening(
+    keeper: Keeper,
+    loss: &Loss,
+    way: Purpose,
+    bridge: &str,
+) -> Option<(&'static str, String)> {
     let by_default = loss.by.as_deref().is_none_or(|chain| UFW_DEFAULTS.contains(&chain));
     let chain = match (keeper, way) {
-        (_, Way::Ports(_)) => return None,
+        (_, Purpose::Ports(_)) => return None,
         // As Docker and Podman do with their bridges.
         (Keeper::Firewalld, _) => {
             return Some(("firewall-cmd", format!("--zone=trusted --add-interface={bridge}")));
         }
         // Ports of this machine that a firewall closes stay closed to containers.
-        (Keeper::Hand, _) | (_, Way::Here) => return None,
+        (Keeper::Hand, _) | (_, Purpose::Here) => return None,
         _ if !by_default => return None,
         (Keeper::Ufw, _) => format!("-A {UFW_LAST}"),
         _ => match loss.rule {
@@ -292,15 +299,17 @@ fn opening(keeper: Keeper, loss: &Loss, way: Way, bridge: &str) -> Option<(&'sta
     Some((iptables(loss.dialect), format!("-w 5 {chain} {}", selected(way, bridge))))
 }
 
-fn remedy(keeper: Keeper, loss: &Loss, way: Way, bridge: &str) -> String {
+fn remedy(keeper: Keeper, loss: &Loss, way: Purpose, bridge: &str) -> String {
     let reload = "&& firewall-cmd --reload";
     match (keeper, way) {
-        (Keeper::Ufw, Way::Out | Way::Back) => ufw("ufw route", loss, &format!("in on {bridge}")),
-        (Keeper::Ufw, Way::Here) => ufw("ufw", loss, &format!("in on {bridge}")),
-        (Keeper::Ufw, Way::Ports(ports)) => {
+        (Keeper::Ufw, Purpose::Out | Purpose::Back) => {
+            ufw("ufw route", loss, &format!("in on {bridge}"))
+        }
+        (Keeper::Ufw, Purpose::Here) => ufw("ufw", loss, &format!("in on {bridge}")),
+        (Keeper::Ufw, Purpose::Ports(ports)) => {
             ufw("ufw", loss, &format!("{}/{}", ports.range(':'), ports.protocol()))
         }
-        (Keeper::Firewalld, Way::Ports(ports)) => {
+        (Keeper::Firewalld, Purpose::Ports(ports)) => {
             let zone = zone(loss).map(|zone| format!("--zone={zone} ")).unwrap_or_default();
             let ports = format!("{}/{}", ports.range('-'), ports.protocol());
             format!("`firewall-cmd --permanent {zone}--add-port={ports} {reload}`")
@@ -310,7 +319,7 @@ fn remedy(keeper: Keeper, loss: &Loss, way: Way, bridge: &str) -> String {
         }
         (Keeper::Docker | Keeper::Iptables, _) => {
             let chain = match (keeper, way) {
-                (Keeper::Docker, Way::Out | Way::Back) => "DOCKER-USER",
+                (Keeper::Docker, Purpose::Out | Purpose::Back) => "DOCKER-USER",
                 _ => &loss.chain,
             };
             let command =
@@ -320,9 +329,9 @@ fn remedy(keeper: Keeper, loss: &Loss, way: Way, bridge: &str) -> String {
         (Keeper::Hand, _) => {
             let command = |way| {
                 let packets = match way {
-                    Way::Out | Way::Here => format!("iifname {bridge}"),
-                    Way::Back => format!("oifname {bridge} ct state established,related"),
-                    Way::Ports(ports) => {
+                    Purpose::Out | Purpose::Here => format!("iifname {bridge}"),
+                    Purpose::Back => format!("oifname {bridge} ct state established,related"),
+                    Purpose::Ports(ports) => {
                         format!("{} dport {}", ports.protocol(), ports.range('-'))
                     }
                 };
@@ -349,9 +358,11 @@ fn zone(loss: &Loss) -> Option<&str> {
 }
 
 /// There is no way out without one back.
-fn both(way: Way, command: impl Fn(Way) -> String) -> String {
+fn both(way: Purpose, command: impl Fn(Purpose) -> String) -> String {
     match way {
-        Way::Out | Way::Back => format!("`{} && {}`", command(Way::Out), command(Way::Back)),
+        Purpose::Out | Purpose::Back => {
+            format!("`{} && {}`", command(Purpose::Out), command(Purpose::Back))
+        }
         _ => format!("`{}`", command(way)),
     }
 }
@@ -361,7 +372,7 @@ pub async fn forget(bridge: &str, filters: &Filters) {
     let dialects = [Dialect::IptablesNft, Dialect::IptablesLegacy];
     for dialect in dialects.into_iter().filter(|dialect| filters.speaks(*dialect)) {
         for chain in ["FORWARD", UFW_LAST] {
-            for way in [Way::Out, Way::Back] {
+            for way in [Purpose::Out, Purpose::Back] {
                 let arguments = format!("-w 5 -D {chain} {}", selected(way, bridge));
                 // Most of them are not there.
                 let _ = nft::run(iptables(dialect), &words(&arguments), "").await;

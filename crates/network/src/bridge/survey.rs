@@ -19,7 +19,7 @@ use super::subnet::Subnet;
 use crate::kernel::netlink::{Cable, Netlink};
 use crate::kernel::nft;
 
-pub use super::passage::{Entrance, Obstacle, Ports, Protocol, Way};
+pub use super::passage::{Entrance, Obstacle, Ports, Protocol, Purpose};
 
 /// What came of the attempt; the reasons are for people.
 #[derive(Debug, Clone, PartialEq, Eq)]

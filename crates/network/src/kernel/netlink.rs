@@ -25,7 +25,7 @@ use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use super::family::Family;
 use crate::Ipv6Prefix;
 pub use direct::Card;
-pub use routing::{Prefix, Rule, Shortcut, Way, Wire};
+pub use routing::{NextHop, Prefix, Rule, Shortcut, Wire};
 
 /// An open socket; its background task ends with the last clone.
 #[derive(Debug, Clone)]

@@ -1,4 +1,4 @@
-//! Who connects to a published port, as containers get to know it.
+//! The client of a published port, as containers see it.
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 
@@ -6,7 +6,7 @@ use super::ports::Source;
 
 /// Begins every header of version 2 (HAProxy's `proxy-protocol.txt`).
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// Version 2, on behalf of somebody.
+/// Version 2, with the command PROXY.
 const PROXY: u8 = 0x21;
 const TCP4: u8 = 0x11;
 const TCP6: u8 = 0x21;
@@ -23,10 +23,10 @@ impl Caller {
         Caller { visitor: SocketAddr::new(visitor.ip().to_canonical(), visitor.port()), source }
     }
 
-    /// What the container shall see as the other end; none: its own node.
-    pub fn seen(&self) -> Option<SocketAddrV4> {
+    /// What the container is to see as the other end; none: its own node.
+    pub fn source_address(&self) -> Option<SocketAddrV4> {
         match (self.source, self.visitor) {
-            // Nobody can answer to the visitor's own loopback.
+            // No reply could reach the visitor's own loopback.
             (Source::Visitor, SocketAddr::V4(visitor))
                 if !visitor.ip().is_loopback() && !visitor.ip().is_unspecified() =>
             {
@@ -36,9 +36,9 @@ impl Caller {
         }
     }
 
-    /// What the container at `to` is told before anything else.
+    /// The header that the container at `to` receives before anything else.
     pub fn header(&self, to: SocketAddr) -> Option<Vec<u8>> {
-        // Both ends are told in one family.
+        // Both ends are written in one address family.
         let (from, to) = match (self.visitor, to) {
             (SocketAddr::V6(_), SocketAddr::V4(to)) => {
                 (self.visitor, SocketAddr::new(to.ip().to_ipv6_mapped().into(), to.port()))
@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn a_container_sees_visitors_that_it_can_answer() {
-        let seen = |visitor, source| caller(visitor, source).seen().map(|seen| seen.to_string());
+        let seen =
+            |visitor, source| caller(visitor, source).source_address().map(|seen| seen.to_string());
         let known = Some("192.0.2.7:999".to_owned());
         assert_eq!(seen("192.0.2.7:999", Source::Visitor), known);
         assert_eq!(seen("[::ffff:192.0.2.7]:999", Source::Visitor), known);

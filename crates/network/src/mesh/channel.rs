@@ -1,8 +1,8 @@
 //! One connection between two workers that carries the datagrams of many clients.
 //!
-//! The worker that was asked opens it and begins flows; the other one leads them to containers. Frame: flow
+//! The worker that the client reached opens it and begins flows; the other one leads them to containers. Frame: flow
 //! (4), kind (1), length (2), content; numbers are big endian. A flow begins with a preamble of format 2 as its
-//! content. Whoever cannot keep up loses datagrams, as on any way.
+//! content. A side that cannot keep up loses datagrams, as on any network.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,7 +18,7 @@ use super::core::Core;
 use super::preamble::LEN;
 use super::tls::BoxStream;
 
-/// Datagrams that wait for the connection, and answers that wait for one client.
+/// Datagrams that wait for the connection, and replies that wait for one client.
 const WAITING_MAX: usize = 1024;
 const WAITING_MAX_OF_ONE: usize = 64;
 
@@ -82,7 +82,7 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    /// Writes and reads until either side has had enough.
+    /// Writes and reads until either side ends.
     pub fn over(core: &Core, stream: BoxStream) -> Self {
         let (out, mut waiting) = mpsc::channel::<Frame>(WAITING_MAX);
         let (arrived, come) = mpsc::channel(WAITING_MAX);

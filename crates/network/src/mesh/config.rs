@@ -32,7 +32,7 @@ pub struct MeshConfig {
     pub containers: Containers,
     /// Where this node's worker waits for others that bring data of volumes.
     pub worker: Option<PathBuf>,
-    /// It is told first which node comes, on a line of its own.
+    /// That worker first receives the sending node's id, on a line of its own.
     pub names_senders: bool,
     pub limits: Limits,
     /// Where the mesh registers its counters.
@@ -67,9 +67,9 @@ pub struct Limits {
     /// First pause after a failure; doubles up to eight times as much, for other
     /// workers up to twice.
     pub backoff: Duration,
-    /// How often another worker is asked whether it is there.
+    /// How often another worker is pinged.
     pub ping_every: Duration,
-    /// After this long without an answer connections to a worker are cut.
+    /// After this long without a reply connections to a worker are cut.
     pub peer_timeout: Duration,
     /// How long to wait for our own snapshot when another worker is ahead.
     pub catch_up: Duration,

@@ -30,20 +30,20 @@ pub(super) struct Core {
     pub pools: Pools,
     pub counters: Counters,
     pub stop: CancellationToken,
-    /// Nothing new is taken in any more; what is open goes on.
+    /// Nothing new is accepted any more; what is open goes on.
     pub closing: CancellationToken,
     /// All that accepts, and all that was accepted, from its first moment on.
     pub serving: TaskTracker,
     /// Room for clients that send datagrams.
     pub flows: Arc<Semaphore>,
     pub channels: Channels,
-    /// All sockets that take something in.
+    /// All sockets that accept connections or receive datagrams.
     taking: Mutex<Vec<Weak<Taking>>>,
     /// They, and those to come, are shared with another process.
     shares: AtomicBool,
-    /// Listening sockets of that process which nobody here needed yet.
+    /// Listening sockets of that process that no port here has needed yet.
     lent: Mutex<Vec<net::TcpListener>>,
-    /// Version in effect, for those who wait until it is reached.
+    /// Version in effect, for requests that wait until it is reached.
     pub version: watch::Sender<u64>,
     table: Mutex<Table>,
     released: Notify,
@@ -90,7 +90,7 @@ impl Core {
         open.iter().try_for_each(|socket| SockRef::from(&socket.as_fd()).set_reuse_port(shares))
     }
 
-    /// Opens a port. If the process that shares it has lent its socket, who connects there meanwhile is not lost.
+    /// Opens a port. If the process that shares it has lent its socket, no client that connects meanwhile is lost.
     pub fn listen(&self, addr: SocketAddr) -> io::Result<TcpListener> {
         let mut lent = lock(&self.lent);
         match lent.iter().position(|listener| socket::is_at(listener, addr)) {
@@ -99,7 +99,7 @@ impl Core {
         }
     }
 
-    /// Sockets that take connections in, by address, beginning behind `after`.
+    /// Listening sockets, by address, beginning behind `after`.
     pub fn listening(
         &self,
         after: Option<SocketAddr>,
@@ -138,7 +138,7 @@ impl Core {
         lock(&self.table)
     }
 
-    /// Waits until `condition` holds; it is looked at whenever a connection or
+    /// Waits until `condition` holds; it is checked whenever a connection or
     /// an attempt ended.
     pub async fn until(&self, condition: impl Fn(&Table) -> bool) {
         loop {
@@ -199,13 +199,13 @@ pub(super) struct Attempt {
 /// A counted connection to a task.
 pub(super) struct Open {
     pub cut: CancellationToken,
-    /// The task takes nothing new any more.
+    /// The task accepts nothing new any more.
     leaves: CancellationToken,
     counted: Counted,
 }
 
 impl Open {
-    /// Resolves when the task takes nothing new any more, or is gone.
+    /// Resolves when the task accepts nothing new any more, or is gone.
     pub async fn left(&self) {
         tokio::select! {
             () = self.cut.cancelled() => {}
@@ -213,7 +213,7 @@ impl Open {
         }
     }
 
-    /// The container has closed it without an answer to what came last.
+    /// The container has closed it without replying to the last bytes.
     pub fn count_unanswered(&self) {
         self.counted.core.table().count_unanswered(&self.counted.task_id);
     }

@@ -1,5 +1,5 @@
-//! Connections between workers themselves, for the data of volumes. The mesh only carries them: to the socket where
-//! this node's worker waits, and from one that asks for it.
+//! Connections between workers themselves, for the data of volumes. The mesh only carries them: from the worker that
+//! opens one to the socket where this node's worker listens.
 
 use std::io;
 use std::net::SocketAddr;

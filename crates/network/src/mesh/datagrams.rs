@@ -1,8 +1,8 @@
 //! Ports for datagrams: each client's go to one task for as long as they keep coming.
 //!
-//! The kernel tells clients apart by address and port, so a client is a *flow*. It ends when it was silent for a
-//! while, when its task leaves the endpoints, or when nobody hears it there; the client's next datagram then
-//! begins another one.
+//! The kernel distinguishes clients by address and port, so a client is a *flow*. It ends when it was idle for a while,
+//! when its task leaves the endpoints, or when nothing listens there; the client's next datagram then begins another
+//! one.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -20,14 +20,14 @@ use super::caller::Caller;
 use super::channel::{Frame, Frames};
 use super::core::{Core, Open};
 use super::dial::{self, DatagramLeg, Leg};
-use super::inbox::{Ends, Inbox};
+use super::inbox::{Addresses, Inbox};
 use super::listener::Leads;
 use super::ports::{Port, Protocol};
 use super::preamble::Preamble;
 use super::table::Via;
 use super::tls::BoxStream;
 
-/// A client that asked, and one that went on after an answer: as long as kernels remember them.
+/// Idle timeouts before a reply, and for a client that went on after one: as long as kernels remember such flows.
 const SILENCE: Duration = Duration::from_secs(30);
 const SILENCE_IN_TALK: Duration = Duration::from_secs(180);
 /// Between warnings that there are too many clients.
@@ -37,12 +37,12 @@ const WAITING_MAX: usize = 64;
 const DATAGRAM_MAX: usize = 65_535;
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Takes datagrams in for ever.
+/// Receives datagrams for ever.
 pub(super) async fn accept(core: &Arc<Core>, port: Port, leads: &Leads, inbox: Arc<Inbox>) {
     // Open flows end with their port.
     let closed = core.closing.child_token();
     let _closed = closed.clone().drop_guard();
-    let mut flows: HashMap<Ends, mpsc::Sender<Vec<u8>>> = HashMap::new();
+    let mut flows: HashMap<Addresses, mpsc::Sender<Vec<u8>>> = HashMap::new();
     let (mut swept_at, mut warned_at) = (0, None);
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
@@ -101,7 +101,7 @@ async fn serve(
     back: Back,
     queue: mpsc::Receiver<Vec<u8>>,
 ) {
-    let Back::Client(_, Ends { client, .. }) = &back else { return };
+    let Back::Client(_, Addresses { client, .. }) = &back else { return };
     let found = match leads {
         Leads::Balanced => match dial::find(core, port, *client).await {
             Some((Leg::Datagrams(leg), open)) => Some((leg, open)),
@@ -128,13 +128,13 @@ async fn serve(
 
 /// A socket whose datagrams go to a container of this machine.
 pub(super) async fn socket(core: &Core, to: SocketAddr, caller: &Caller) -> io::Result<UdpSocket> {
-    core.config.containers.datagrams(caller.seen(), to).await
+    core.config.containers.datagrams(caller.source_address(), to).await
 }
 
-/// Where answers go.
+/// Where replies go.
 enum Back {
-    Client(Arc<Inbox>, Ends),
-    /// To the worker that the client asked.
+    Client(Arc<Inbox>, Addresses),
+    /// To the worker that the client reached.
     Worker(mpsc::Sender<Frame>, u32),
 }
 
@@ -162,7 +162,7 @@ async fn carry(
 ) {
     let (mut ends_at, mut patience, mut was_answered) = (Instant::now() + SILENCE, SILENCE, false);
     loop {
-        let heard = tokio::select! {
+        let received = tokio::select! {
             datagram = queue.recv() => match datagram {
                 Some(datagram) => {
                     core.counters.bytes_in.add(datagram.len() as u64);
@@ -185,7 +185,7 @@ async fn carry(
             () = open.left() => return,
             () = sleep_until(ends_at) => return,
         };
-        if let Err(error) = heard {
+        if let Err(error) = received {
             tracing::debug!(%error, "nobody takes datagrams there");
             return;
         }
@@ -215,7 +215,7 @@ impl DatagramLeg {
 }
 
 thread_local! {
-    /// Clients are many, and mostly silent: none has a buffer of its own.
+    /// Clients are many, and mostly idle: none has a buffer of its own.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; DATAGRAM_MAX]);
 }
 

@@ -1,4 +1,4 @@
-//! Finding a backend that answers, for one client.
+//! Finding a backend that accepts a connection, for one client.
 //!
 //! No byte of the client is sent before a backend has accepted, so trying the
 //! next one is always safe.
@@ -56,8 +56,8 @@ enum Failure {
 }
 
 impl Failure {
-    /// Whether it may be over in a moment: a worker that starts again closes connections, is silent, or has not heard
-    /// yet of the tasks that it runs. A container that does not listen said so itself.
+    /// Whether it may be over in a moment: a worker that restarts closes connections, does not respond, or does not
+    /// know its tasks yet. A container that does not listen has refused by itself.
     fn passes(&self) -> bool {
         match self {
             Failure::Node(_) | Failure::Refused(Status::NotHere) | Failure::NotStarted => true,
@@ -67,17 +67,17 @@ impl Failure {
     }
 }
 
-/// What came of asking all backends once.
+/// The result of trying all backends once.
 enum Asked {
     Found(Leg, Open),
-    /// There is none, or none of them will take the client.
+    /// There is none, or none of them will accept the client.
     Refused,
-    /// At least one could not be asked just now.
+    /// At least one could not be reached just now.
     Missed,
 }
 
-/// A backend for one client. Only if all backends refuse it, or the deadline passes, is there none. Datagrams are not
-/// kept for so long: who sends them sends them again.
+/// A backend for one client; none only if all backends refuse it, or the deadline passes. Datagrams are not kept for so
+/// long: their sender repeats them.
 pub(super) async fn find(core: &Arc<Core>, port: Port, client: SocketAddr) -> Option<(Leg, Open)> {
     let limits = &core.config.limits;
     let deadline = Deadline::now() + limits.dial_deadline;
@@ -164,7 +164,7 @@ async fn ask_each(core: &Arc<Core>, port: Port, client: SocketAddr, deadline: De
     }
 }
 
-/// Connects to a container of this machine, and tells it who calls if it shall be told.
+/// Connects to a container of this machine, and sends the PROXY header if the port has one.
 pub(super) async fn container(
     core: &Core,
     to: SocketAddr,
@@ -172,8 +172,8 @@ pub(super) async fn container(
 ) -> io::Result<TcpStream> {
     let dial = async {
         let mut stream = loop {
-            match core.config.containers.connect_from(caller.seen(), to).await {
-                // Nobody has refused: the rules of the router are just being loaded.
+            match core.config.containers.connect_from(caller.source_address(), to).await {
+                // That is no refusal: the rules of the router are just being loaded.
                 Err(error) if has_no_way(&error) => sleep(NO_WAY_PAUSE).await,
                 connected => break connected?,
             }
@@ -186,7 +186,7 @@ pub(super) async fn container(
     timeout(core.config.limits.connect_timeout, dial).await?
 }
 
-/// Whether a container said so itself: then asking again helps nobody.
+/// Whether the container itself refused: then another attempt does not help.
 pub(super) fn has_refused(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionRefused | ConnectionReset)

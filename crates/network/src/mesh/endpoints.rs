@@ -1,4 +1,4 @@
-//! What the mesh is told: which port leads to which backends.
+//! The mesh's input: which port leads to which backends.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// A task that answers on a published port.
+/// A task behind a published port.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Backend {
     pub task_id: String,

@@ -1,5 +1,5 @@
-//! A socket for datagrams of clients that remembers which of the machine's addresses they came to: answers
-//! must leave from there.
+//! A socket for datagrams of clients that remembers which of the machine's addresses they came to: replies must leave
+//! from there.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -25,9 +25,9 @@ impl AsFd for Inbox {
     }
 }
 
-/// Who sent a datagram, and to which address of this machine.
+/// The sender of a datagram, and the address of this machine that it came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Ends {
+pub(super) struct Addresses {
     pub client: SocketAddr,
     pub own: IpAddr,
 }
@@ -48,11 +48,11 @@ impl Inbox {
         Ok(Inbox { socket: UdpSocket::from_std(socket.into()).map_err(named)?, is_v6 })
     }
 
-    pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Ends)> {
+    pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Addresses)> {
         self.socket.async_io(Interest::READABLE, || self.try_receive(buffer)).await
     }
 
-    fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Ends)> {
+    fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Addresses)> {
         let mut parts = [IoSliceMut::new(buffer)];
         let mut space = nix::cmsg_space!(libc::in6_pktinfo);
         let flags = MsgFlags::MSG_DONTWAIT;
@@ -70,14 +70,14 @@ impl Inbox {
             _ => None,
         });
         let own = own.ok_or(io::ErrorKind::InvalidData)?;
-        Ok((message.bytes, Ends { client, own }))
+        Ok((message.bytes, Addresses { client, own }))
     }
 
-    pub async fn send(&self, answer: &[u8], ends: Ends) -> io::Result<()> {
+    pub async fn send(&self, answer: &[u8], ends: Addresses) -> io::Result<()> {
         self.socket.async_io(Interest::WRITABLE, || self.try_send(answer, ends)).await
     }
 
-    fn try_send(&self, answer: &[u8], ends: Ends) -> io::Result<()> {
+    fn try_send(&self, answer: &[u8], ends: Addresses) -> io::Result<()> {
         let to = SockaddrStorage::from(ends.client);
         let parts = [IoSlice::new(answer)];
         let (v4, v6);
@@ -144,7 +144,7 @@ mod tests {
                 (&b"hello"[..], asked.into())
             );
             inbox.send(b"world", ends).await.unwrap();
-            // A connected socket takes nothing from another address.
+            // A connected socket receives nothing from another address.
             let answer =
                 tokio::time::timeout(std::time::Duration::from_secs(5), client.recv(&mut buffer));
             assert_eq!(answer.await.unwrap().unwrap(), 5);

@@ -154,8 +154,8 @@ async fn take(
     .await;
 }
 
-/// Accepts until it is cancelled, and then whoever has connected by then. Whoever comes beyond the bound waits
-/// in the kernel's backlog.
+/// Accepts until it is cancelled, and then the clients that have connected by then. Clients beyond the bound wait in
+/// the kernel's backlog.
 pub(super) async fn accept_each(
     listener: &TcpListener,
     permits: &Arc<Semaphore>,
@@ -198,7 +198,7 @@ async fn serve(core: &Arc<Core>, port: Port, client: TcpStream) {
     let Ok(visitor) = client.peer_addr() else { return };
     let found = tokio::select! {
         found = dial::find(core, port, visitor) => found,
-        // It has given up. Whoever only has nothing more to say still waits for an answer.
+        // It has given up. A client that has only closed its sending side still waits for a reply.
         _ = client.ready(Interest::ERROR) => None,
     };
     let Some((Leg::Stream(leg), open)) = found else {

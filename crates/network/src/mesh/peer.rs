@@ -1,7 +1,7 @@
 //! The mesh port: requests of other workers for containers here.
 //!
-//! Nothing is believed before the handshake, and after it only what our own
-//! snapshot confirms: the task runs here and that port of it is published.
+//! Nothing is trusted before the handshake, and after it only what our own snapshot confirms: the task runs here and
+//! that port of it is published.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -92,8 +92,7 @@ enum Request {
     ToWorker,
 }
 
-/// Answers pings until a request comes; `None` when the other worker closes a
-/// connection it did not need.
+/// Replies to pings until a request comes; `None` when the other worker closes a connection it did not need.
 async fn read_preamble(core: &Core, worker: &mut BoxStream) -> io::Result<Option<Request>> {
     let limits = &core.config.limits;
     let since = Instant::now();
@@ -132,13 +131,13 @@ pub(super) async fn reply(worker: &mut BoxStream, answer: u8) -> io::Result<()> 
 }
 
 async fn connect(core: &Arc<Core>, preamble: &Preamble) -> Result<(TcpStream, Open), Status> {
-    // The other worker may have heard of a new task before we did.
+    // The other worker may have learnt of a new task before we did.
     core.catch_up(preamble.version).await;
     let via = Via::Peer(preamble.target_port.into());
     let ip = core.table().local_ip(&preamble.task_id);
     let ip = ip.ok_or(Status::NotHere)?;
     let attempt = core.begin(via, &preamble.task_id, None).ok_or(Status::NotHere)?;
-    // Of a worker that does not say it nothing is known.
+    // Nothing is known of the client if the other worker does not send it.
     let node = || Caller::new((Ipv4Addr::UNSPECIFIED, 0).into(), Source::Node);
     let caller = preamble.caller.unwrap_or_else(node);
     let container = tokio::select! {
@@ -148,7 +147,7 @@ async fn connect(core: &Arc<Core>, preamble: &Preamble) -> Result<(TcpStream, Op
     };
     let container = container.map_err(|error| match dial::has_refused(&error) {
         true => Status::Unreachable,
-        // The other worker may ask again.
+        // The other worker may try again.
         false => Status::NotHere,
     })?;
     let open = attempt.promote().ok_or(Status::NotHere)?;

@@ -1,12 +1,10 @@
 //! Ready connections to the other workers, so that a client need not wait for
 //! a handshake.
 //!
-//! One keeper task per node tops the pool up and asks every second whether the
-//! node is there. It alone ends the suspicion against a node, so clients are
-//! never the probe, and it cuts the connections to a node that has been silent
-//! for too long: the kernel would take minutes to notice a machine without
-//! power, and never notices a frozen process. When a node leaves the endpoints
-//! its keeper watches over the connections that still drain there.
+//! One keeper task per node tops the pool up and pings the node every second. It alone ends the suspicion against a
+//! node, so clients are never the probe, and it cuts the connections to a node that has been silent for too long: the
+//! kernel would take minutes to notice a machine without power, and never notices a frozen process. When a node leaves
+//! the endpoints its keeper watches over the connections that still drain there.
 
 use std::collections::HashMap;
 use std::io;
@@ -44,7 +42,7 @@ struct Idle {
     expires: Instant,
 }
 
-/// A connection to another worker on which nothing was asked yet.
+/// A connection to another worker on which no request was sent yet.
 pub(super) struct Ready {
     pub stream: BoxStream,
     /// The newest form of requests that the worker knows.
@@ -86,8 +84,7 @@ impl Pools {
         taken
     }
 
-    /// Throws ready connections away, so that the keeper looks anew whether
-    /// the node answers.
+    /// Discards ready connections, so that the keeper checks again whether the node responds.
     pub fn distrust(&self, node_id: &str) {
         if let Some(pool) = lock(&self.0).get(node_id).cloned() {
             lock(&pool.idle).clear();
@@ -126,8 +123,7 @@ impl Pool {
 }
 
 impl Idle {
-    /// The other side speaks only when asked, so anything to read means that
-    /// it closed.
+    /// The other side only ever replies, so anything to read means that it closed.
     fn is_usable(&mut self, now: Instant) -> bool {
         now < self.expires && self.ready.stream.read_u8().now_or_never().is_none()
     }
@@ -194,8 +190,7 @@ async fn keep_ready(core: &Core, pool: &Pool) {
     }
 }
 
-/// Asks whether the node is there and fills the pool; an error means that the
-/// node does not answer.
+/// Pings the node and fills the pool; an error means that the node does not respond.
 async fn look_after(core: &Core, pool: &Pool) -> io::Result<()> {
     let limits = &core.config.limits;
     if pool.count() == limits.idle_per_node
@@ -210,14 +205,14 @@ async fn look_after(core: &Core, pool: &Pool) -> io::Result<()> {
     }
     while pool.count() < limits.idle_per_node {
         let ready = connect(core, &pool.node_id, pool.addr).await?;
-        // Before the other side loses patience.
+        // Before the other side's idle timeout.
         let expires = Instant::now() + limits.idle_timeout * 4 / 5;
         lock(&pool.idle).push(Idle { ready, expires });
     }
     Ok(())
 }
 
-/// How long a node has not answered.
+/// How long a node has not responded.
 #[derive(Default)]
 struct Silence {
     since: Option<Instant>,
@@ -237,8 +232,8 @@ impl Silence {
     }
 }
 
-/// Lets connections to a node without backends run on for as long as the node
-/// answers; a node that left and is silent is not waited for.
+/// Lets connections to a node without backends run on for as long as the node responds; a node that left and is silent
+/// is not waited for.
 async fn watch_drain(core: &Core, pool: &Pool) {
     let mut silence = Silence::default();
     let mut failures = 0;

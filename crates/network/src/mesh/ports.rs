@@ -1,4 +1,4 @@
-//! Ports that clients reach, and whom containers take for the client.
+//! Ports that clients reach, and what containers see as the client.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ pub enum Protocol {
     Udp,
 }
 
-/// Whom a container takes for the one who connects.
+/// What a container sees as the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {
@@ -23,7 +23,7 @@ pub enum Source {
     Visitor,
     /// The container's node.
     Node,
-    /// The node, which first tells of the visitor in a header of the PROXY protocol.
+    /// The node, which first names the visitor in a header of the PROXY protocol.
     ProxyV1,
     ProxyV2,
 }

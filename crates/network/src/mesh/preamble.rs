@@ -6,13 +6,13 @@
 //!
 //! | format | what it is |
 //! | --- | --- |
-//! | 1 | 64 bytes for the task id. Without one it asks only for the answer; the connection stays ready |
-//! | 2 | 45 bytes for the task id, then who connects: source (1), address (16, IPv4 mapped), port (2) |
+//! | 1 | 64 bytes for the task id. Without one it is a ping; the connection stays ready |
+//! | 2 | 45 bytes for the task id, then the client: source (1), address (16, IPv4 mapped), port (2) |
 //! | 3 | no task: the connection carries datagrams from now on (`channel`) |
-//! | 4 | no task: the connection is for the worker itself, which takes in data of volumes |
+//! | 4 | no task: the connection is for the worker itself, which receives data of volumes |
 //!
-//! Answer: one status byte. To a request without a task it is the newest format that the other worker knows,
-//! 0 from releases that know the first alone.
+//! Reply: one status byte. To a request without a task it is the newest format that the other worker knows, 0 from
+//! releases that know the first alone.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -22,7 +22,7 @@ use super::ports::Source;
 pub(super) const LEN: usize = 80;
 /// The newest format.
 pub(super) const NEWEST: u8 = 4;
-/// The first that tells who connects.
+/// The first that names the client.
 pub(super) const TELLS_CALLER: u8 = 2;
 /// For datagrams.
 pub(super) const CHANNEL: u8 = 3;
@@ -59,7 +59,7 @@ pub(super) struct Preamble {
     pub caller: Option<Caller>,
 }
 
-/// The answer.
+/// The reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Status {
     Connected = 0,

@@ -1,8 +1,8 @@
 //! Carrying bytes both ways until both sides are done.
 
+mod direction;
 mod pipe;
 mod pulse;
-mod way;
 
 use std::future::poll_fn;
 use std::io;
@@ -18,9 +18,9 @@ use super::core::{Core, Open};
 use super::dial::StreamLeg;
 use super::socket::{let_pause, reset_on_close};
 use super::tls::BoxStream;
+use direction::Direction;
 use pipe::Pipe;
-use pulse::Pulse;
-use way::Way;
+use pulse::PeerWatch;
 
 /// Between a client on a published port and a backend.
 pub(super) async fn client(core: &Arc<Core>, mut client: TcpStream, leg: StreamLeg, open: &Open) {
@@ -34,7 +34,7 @@ pub(super) async fn client(core: &Arc<Core>, mut client: TcpStream, leg: StreamL
             }
             result
         }
-        // Dropped without a farewell the other worker knows it was cut.
+        // Dropped without TLS's close_notify, so the other worker knows it was cut.
         StreamLeg::Worker(mut worker) => carry(core, &mut client, &mut worker, cut).await,
     };
     match result {
@@ -74,7 +74,7 @@ pub(super) async fn worker(
 
 /// What a relay has on either side.
 trait End: AsyncRead + AsyncWrite + Unpin {
-    /// The socket, where nobody else notices that the other end is gone while bytes are under way to it.
+    /// The socket, if nothing else notices that the other end is gone while bytes are under way to it.
     fn watched(&self) -> Option<&TcpStream> {
         None
     }
@@ -126,7 +126,7 @@ impl End for BoxStream {
     }
 }
 
-/// A connection to a container, which notices when that closes it while somebody waits for an answer.
+/// A connection to a container, which notices when the container closes it while the client waits for a reply.
 struct Container<'a> {
     stream: TcpStream,
     open: &'a Open,
@@ -177,7 +177,7 @@ impl AsyncWrite for Container<'_> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Who has said all may want no answer.
+        // A client that has closed its sending side may want no reply.
         self.is_asked = false;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
@@ -191,9 +191,9 @@ async fn carry(
     cut: &CancellationToken,
 ) -> io::Result<(u64, u64)> {
     let limits = &core.config.limits;
-    let (mut there, mut back) = (Way::new(), Way::new());
+    let (mut there, mut back) = (Direction::new(), Direction::new());
     a.watched().map_or(Ok(()), let_pause)?;
-    let mut pulse = Pulse::new(limits.peer_timeout);
+    let mut pulse = PeerWatch::new(limits.peer_timeout);
     let both = poll_fn(|context| {
         let ways = [there.poll(context, a, b)?, back.poll(context, b, a)?];
         if ways.iter().all(Poll::is_ready) {

@@ -38,7 +38,7 @@ pub(super) fn is_at(listener: &std::net::TcpListener, addr: SocketAddr) -> bool 
     })
 }
 
-/// Whoever has connected already, without waiting.
+/// Accepts a client that has connected already, without waiting.
 pub(super) fn accept_now(listener: &TcpListener) -> io::Result<TcpStream> {
     let (socket, _) = SockRef::from(listener).accept()?;
     socket.set_nonblocking(true)?;
@@ -51,8 +51,8 @@ pub(super) fn lacks_ipv6(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| known.contains(&code))
 }
 
-/// Makes the kernel give the other worker up after `patience` without an answer, whether bytes are under way or
-/// not. It takes one that pauses for one that is gone: see [`let_pause`].
+/// Makes the kernel give the other worker up after `patience` without an acknowledgement, whether bytes are under way
+/// or not. It takes one that pauses for one that is gone: see [`let_pause`].
 pub(super) fn guard_peer(stream: &TcpStream, patience: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -64,8 +64,8 @@ pub(super) fn guard_peer(stream: &TcpStream, patience: Duration) -> io::Result<(
     socket.set_tcp_user_timeout(Some(patience))
 }
 
-/// From now on the other worker may read as slowly as its client. Whether it is there while bytes are under way,
-/// the relay sees.
+/// From now on the other worker may read as slowly as its client. The relay checks whether it is there while bytes are
+/// under way.
 pub(super) fn let_pause(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_user_timeout(None)
 }
@@ -80,8 +80,8 @@ pub(super) fn guard_client(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-/// Makes closing this connection an error for the other end, who would
-/// otherwise take what it got so far for the whole.
+/// Makes closing this connection an error for the other end, which would otherwise take what it received so far for the
+/// whole.
 pub(super) fn reset_on_close(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

@@ -1,4 +1,4 @@
-//! Who may get a new connection: routes, local tasks, suspicion and counts.
+//! Which task may get a new connection: routes, local tasks, suspicion and counts.
 //!
 //! Plain data behind one lock (see [`Core`](super::core::Core)); no I/O, and
 //! the time comes in as an argument. Choosing a backend and counting the
@@ -43,7 +43,7 @@ struct Route {
 struct LocalTask {
     ip: Ipv4Addr,
     gone: CancellationToken,
-    /// Connections that it closed without an answer to what came last.
+    /// Connections that it closed without replying to the last bytes.
     unanswered: usize,
 }
 
@@ -70,7 +70,7 @@ struct NodeUse {
     cut: CancellationToken,
 }
 
-/// What is believed not to answer.
+/// What is believed not to respond.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Suspect {
     Node(String),
@@ -83,7 +83,7 @@ struct Suspicion {
     until: Instant,
 }
 
-/// Only in case nobody looks after the node any more.
+/// Only in case no keeper watches the node any more.
 const NODE_SUSPICION: Duration = Duration::from_secs(60);
 
 /// On whose behalf a connection is made.
@@ -158,7 +158,7 @@ impl Table {
         self.routes.keys().copied().collect()
     }
 
-    /// Whom containers shall take for the clients of this port.
+    /// What containers are to see as the clients of this port.
     pub fn source_of(&self, port: Port) -> Source {
         self.routes.get(&port).map(|route| route.source).unwrap_or_default()
     }
@@ -192,7 +192,7 @@ impl Table {
             .cloned()
     }
 
-    /// Whether to ask again: some backend's node is believed to answer, or there is none at all.
+    /// Whether to try again: some backend's node is believed to respond, or there is none at all.
     pub fn may_answer(&self, port: Port, now: Instant) -> bool {
         let Some(route) = self.routes.get(&port) else { return true };
         let is_silent = |backend: &Arc<Backend>| {
@@ -268,7 +268,7 @@ impl Table {
         }
     }
 
-    /// The container has closed a connection on which it was asked something.
+    /// The container has closed a connection without replying to a request.
     pub fn count_unanswered(&mut self, task_id: &str) {
         if let Some(task) = self.local.get_mut(task_id) {
             task.unanswered += 1;
@@ -286,7 +286,7 @@ impl Table {
     /// Cuts the connections to a node that is lost.
     pub fn lose_node(&mut self, node_id: &str) {
         if let Some(node) = self.nodes.get_mut(node_id) {
-            // Whoever connects from now on is not part of the loss.
+            // Connections from now on are not part of the loss.
             std::mem::replace(&mut node.cut, self.stop.child_token()).cancel();
         }
     }

@@ -1,8 +1,7 @@
 //! How connections between workers are secured.
 //!
-//! The mesh only asks for streams whose other end is proven. [`IdentityTls`]
-//! is what workers use; the trait keeps the mesh's own tests free of
-//! certificates where they are not the point.
+//! The mesh only needs streams whose other end is authenticated. [`IdentityTls`] is what workers use; the trait keeps
+//! the mesh's own tests free of certificates where they are not the point.
 
 use std::io;
 use std::net::SocketAddr;

@@ -9,11 +9,11 @@ use crate::Subnet;
 use crate::kernel::family::Family;
 use crate::kernel::netfilter::elements::Transaction;
 
-/// Changes that are made all at once.
+/// Changes that are made in one transaction.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Batch(pub Vec<Change>);
 
-/// Elements that come into one set, or leave it.
+/// Elements that are added to one set, or removed from it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Change {
     pub family: Family,
@@ -45,7 +45,7 @@ impl Batch {
         self.0.is_empty()
     }
 
-    /// For the kernel; `None` with a range in it. Those have many forms, and change seldom.
+    /// For the kernel; `None` if it contains a range. Ranges have many forms, and rarely change.
     pub fn transaction(&self) -> Option<Transaction> {
         let mut transaction = Transaction::new(TABLE);
         for change in &self.0 {

@@ -5,25 +5,25 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 
 use super::error::{Error, at_task};
-use super::place::Place;
+use super::place::RouterNetns;
 use super::wanted::{Task, Wanted};
 use super::{CABLE, DOCKER_RESOLVER, GATEWAY, GATEWAY_MAC, device, task_mac, ways};
 use crate::Ipv6Prefix;
 use crate::bridge::{CONTAINER_DEVICE, LOOPBACK};
-use crate::kernel::netlink::{Link, Netlink, Prefix, Way, Wire};
+use crate::kernel::netlink::{Link, Netlink, NextHop, Prefix, Wire};
 use crate::kernel::netns::{self, Sysctl};
 
 const MAIN: u8 = 254;
-/// What is looked at first, and says which addresses are the namespace's own.
+/// The routing table that is consulted first, and lists the namespace's own addresses.
 const LOCAL: u8 = 255;
 
 /// What a task finds in its namespace, but for the number of its device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Inside {
+pub struct TaskSide {
     addresses: Vec<Ipv4Addr>,
-    ways: BTreeMap<Prefix, Way>,
+    ways: BTreeMap<Prefix, NextHop>,
     /// What it has of IPv6, behind this prefix.
-    ipv6: Option<(Ipv6Prefix, Box<Inside>)>,
+    ipv6: Option<(Ipv6Prefix, Box<TaskSide>)>,
 }
 
 const fn sysctl(key: &'static str, value: &'static str) -> Sysctl {
@@ -39,26 +39,29 @@ const IPV6: [Sysctl; 4] = [
     sysctl("net/ipv6/conf/lo/disable_ipv6", "0"),
 ];
 
-impl Inside {
+impl TaskSide {
     pub fn of(wanted: &Wanted, task: &Task) -> Self {
         let addresses = task.addresses.iter().map(|(_, address)| *address).collect();
-        Inside { addresses, ways: ways::inside(wanted, task, 0), ipv6: None }
+        TaskSide { addresses, ways: ways::inside(wanted, task, 0), ipv6: None }
     }
 
     /// With IPv6 for this part of the networks.
     pub fn with_ipv6(self, part: Option<&(Ipv6Prefix, Wanted)>, id: &str) -> Self {
         let ipv6 = part.and_then(|(prefix, part)| {
-            let mut inside = Inside::of(part, part.tasks.get(id)?);
-            // Programs shall not try the outside by IPv6 first.
+            let mut inside = TaskSide::of(part, part.tasks.get(id)?);
+            // Programs must not try the outside by IPv6 first.
             inside.ways.remove(&(Ipv4Addr::UNSPECIFIED, 0));
             Some((*prefix, Box::new(inside)))
         });
-        Inside { ipv6, ..self }
+        TaskSide { ipv6, ..self }
     }
 }
 
-/// Removes cables of tasks that are not wanted. Answers the others by name.
-pub async fn clear(place: &Place, wanted: &Wanted) -> std::io::Result<BTreeMap<String, Link>> {
+/// Removes cables of tasks that are not wanted. Returns the others by name.
+pub async fn clear(
+    place: &RouterNetns,
+    wanted: &Wanted,
+) -> std::io::Result<BTreeMap<String, Link>> {
     let mut cables = BTreeMap::new();
     let names: std::collections::BTreeSet<String> =
         wanted.tasks.keys().map(|id| device(id)).collect();
@@ -72,12 +75,12 @@ pub async fn clear(place: &Place, wanted: &Wanted) -> std::io::Result<BTreeMap<S
     Ok(cables)
 }
 
-/// Makes the cable of a task if it has none, and its inside as it shall be. Answers the router's end.
+/// Creates the cable of a task if it has none, and configures the task's end. Returns the router's end.
 pub async fn connect(
-    place: &Place,
+    place: &RouterNetns,
     id: &str,
     task: &Task,
-    inside: &Inside,
+    inside: &TaskSide,
     found: Option<&Link>,
     mtu: u32,
 ) -> Result<u32, Error> {
@@ -146,27 +149,31 @@ pub async fn connect(
     Ok(near)
 }
 
-/// Tells the router whose addresses are behind a cable, so that nobody has to ask.
-async fn known(router: &Netlink, near: u32, id: &str, inside: &Inside) -> std::io::Result<()> {
+/// Gives the router a fixed neighbour for each address behind a cable, so that it never has to resolve one.
+async fn known(router: &Netlink, near: u32, id: &str, inside: &TaskSide) -> std::io::Result<()> {
     for address in &inside.addresses {
         router.fix_neighbour(near, *address, task_mac(id)).await?;
     }
     Ok(())
 }
 
-/// Takes one address out of the container's loopback: the router answers there. So it needs no packet filter in the
+/// Takes one address out of the container's loopback and routes it to the router. This needs no packet filter in the
 /// container, and programs may listen at port 53 of all addresses.
-async fn lead_to_resolver(netlink: &Netlink, device: u32, inside: &Inside) -> std::io::Result<()> {
+async fn lead_to_resolver(
+    netlink: &Netlink,
+    device: u32,
+    inside: &TaskSide,
+) -> std::io::Result<()> {
     let (gateway, source) = (Some(GATEWAY), inside.addresses.first().copied());
-    let way = Way { device: Some(device), gateway, source, ..Way::default() };
-    // No others of such addresses come by the cable: the router has no way for them.
+    let way = NextHop { device: Some(device), gateway, source, ..NextHop::default() };
+    // No other loopback addresses come by the cable: the router has no route for them.
     netlink.carry_loopback(device).await?;
     netlink.set_way(LOCAL, (DOCKER_RESOLVER, 32), &way).await
 }
 
-/// Addresses and routes in the container. Only differences are written: its programs may be running. Answers
-/// the number of its device.
-async fn furnish(netlink: &Netlink, inside: &Inside) -> std::io::Result<u32> {
+/// Sets addresses and routes in the container. Only differences are written: its programs may be running. Returns the
+/// number of its device.
+async fn furnish(netlink: &Netlink, inside: &TaskSide) -> std::io::Result<u32> {
     let device = netlink.link(CONTAINER_DEVICE).await?.ok_or(std::io::ErrorKind::NotFound)?.index;
     let found = netlink.addresses(device).await?;
     for address in inside.addresses.iter().filter(|address| !found.contains(&(**address, 32))) {
@@ -178,7 +185,7 @@ async fn furnish(netlink: &Netlink, inside: &Inside) -> std::io::Result<u32> {
     netlink.fix_neighbour(device, GATEWAY, GATEWAY_MAC).await?;
     let found_ways = netlink.ways(MAIN).await?;
     for (to, way) in &inside.ways {
-        let way = Way { device: Some(device), ..way.clone() };
+        let way = NextHop { device: Some(device), ..way.clone() };
         if found_ways.get(to) != Some(&way) {
             netlink.set_way(MAIN, *to, &way).await?;
         }

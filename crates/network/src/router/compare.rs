@@ -1,7 +1,7 @@
-//! What is wanted beside what the kernel has, and the steps from one to the other.
+//! Comparing what is wanted with what the kernel has, and the steps from one to the other.
 //!
-//! A change of tasks or services touches only what it is about. A change of the nodes, and [`Router::look`],
-//! compare everything with the kernel.
+//! A change of tasks or services touches only what it concerns. A change of the nodes, and [`Router::look`], compare
+//! everything with the kernel.
 //!
 //! [`Router::look`]: super::Router::look
 
@@ -13,13 +13,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use super::cables::{self, Inside};
+use super::cables::{self, TaskSide};
 use super::direct::Device;
 use super::elements::Elements;
 use super::error::{Error, at};
 use super::loaded::Loaded;
 use super::members;
-use super::place::{Place, WayOut};
+use super::place::{RouterNetns, WayOut};
 use super::shortcuts::Shortcuts;
 use super::wanted::Wanted;
 use super::ways::{self, Devices};
@@ -30,7 +30,7 @@ use crate::bridge::{Entrance, Ports, underlay_mtu};
 use crate::kernel::abort::abort;
 use crate::kernel::family::Family;
 use crate::kernel::netfilter::conntrack::{self, Direction};
-use crate::kernel::netlink::{Link, Netlink, Prefix, Way};
+use crate::kernel::netlink::{Link, Netlink, NextHop, Prefix};
 use crate::kernel::netns;
 use crate::kernel::wireguard::PrivateKey;
 use crate::{Ipv6Prefix, Notice, Subnet};
@@ -46,12 +46,12 @@ pub struct State {
     /// The elements that were loaded, and how often the filter had been changed after that.
     loaded: Option<(u32, Elements)>,
     shortcuts: Shortcuts,
-    /// Whether all datagrams to services were seen to go to tasks behind them, and only changes matter since.
+    /// Whether all datagram flows to services were checked to go to current tasks, so that only changes matter since.
     is_led: bool,
-    /// What the encrypted tunnel was told.
-    encrypted: encryption::Told,
-    /// The tasks whose insides were made so.
-    furnished: BTreeMap<String, Inside>,
+    /// What the encrypted tunnel was configured with.
+    encrypted: encryption::Configured,
+    /// The tasks whose namespaces were configured, as they were then.
+    furnished: BTreeMap<String, TaskSide>,
     /// What all tasks need, once everything was compared.
     ground: Option<Ground>,
 }
@@ -65,14 +65,14 @@ struct Ground {
     out: u32,
     /// The way to machines on the same network that needs no tunnel.
     direct: Option<Device>,
-    ways: BTreeMap<Prefix, Way>,
+    ways: BTreeMap<Prefix, NextHop>,
     /// Those for IPv6. None where no network has it, or this machine cannot.
-    ipv6: Option<BTreeMap<Prefix, Way>>,
+    ipv6: Option<BTreeMap<Prefix, NextHop>>,
 }
 
 impl State {
     pub fn want(&mut self, wanted: Wanted) {
-        // Networks say which of the nodes' blocks are encrypted.
+        // Networks decide which of the nodes' blocks are encrypted.
         let is_near = self.wanted.as_ref().is_some_and(|old| {
             (&old.node, &old.nodes, &old.networks)
                 == (&wanted.node, &wanted.nodes, &wanted.networks)
@@ -99,13 +99,13 @@ impl State {
     }
 
     /// Whether the device of encrypted networks is gone: the program behind it may have ended.
-    pub async fn is_cut_off(&self, place: &Place) -> bool {
+    pub async fn is_cut_off(&self, place: &RouterNetns) -> bool {
         let had_one = self.ground.as_ref().is_some_and(|ground| ground.encrypted.is_some());
         had_one && matches!(place.netlink.link(ENCRYPTED).await, Ok(None))
     }
 
-    /// Whether somebody else changed the packet filter.
-    pub fn is_changed(&self, place: &Place) -> bool {
+    /// Whether another program changed the packet filter.
+    pub fn is_changed(&self, place: &RouterNetns) -> bool {
         let now = place.generation.now().ok();
         self.loaded.as_ref().map(|(generation, _)| *generation) != now
     }
@@ -113,7 +113,7 @@ impl State {
 
 impl Inner {
     pub(super) async fn compare(&self, state: &mut State) -> Result<Unconnected, Error> {
-        // Each of the loops that keep the router has room for this one, and whoever awaits them has it twice.
+        // Each of the loops that keep the router has room for this future, and its caller has that room twice.
         let compared = Box::pin(self.compare_all(state)).await;
         if let Err(error) = &compared {
             self.fall_behind(state, error);
@@ -121,13 +121,13 @@ impl Inner {
         compared
     }
 
-    /// Tells people that the kernel is not as wanted, until everything was compared again.
+    /// Shows a notice that the kernel is not as wanted, until everything was compared again.
     pub(super) fn fall_behind(&self, state: &mut State, error: &Error) {
         state.doubt();
         let mut notices = self.notices.borrow().clone();
         notices.retain(|notice| !matches!(notice, Notice::RouterBehind { .. }));
         notices.push(Notice::RouterBehind { reason: error.with_cause() });
-        self.tell(notices);
+        self.set_notices(notices);
     }
 
     async fn compare_all(&self, state: &mut State) -> Result<Unconnected, Error> {
@@ -147,7 +147,7 @@ impl Inner {
             Some((_, before)) => (before.gone(&next), before.lost(&next)),
             None => Default::default(),
         };
-        // Taken, so that after a failure all are looked at.
+        // Taken, so that after a failure all are checked.
         let was_led = std::mem::take(&mut state.is_led) && before.is_some();
         state.loaded = Some(filter(place, before, next).await?);
         let with_ipv6 = ipv6.iter().map(|(prefix, _)| Family::Ipv6(*prefix));
@@ -179,7 +179,7 @@ impl Inner {
         state.furnished.retain(|id, _| wanted.tasks.contains_key(id));
         let mut unconnected = Unconnected::new();
         for (id, task) in &wanted.tasks {
-            let inside = Inside::of(wanted, task).with_ipv6(ipv6.as_ref(), id);
+            let inside = TaskSide::of(wanted, task).with_ipv6(ipv6.as_ref(), id);
             let found = cables.get(&device(id));
             let is_furnished = state.furnished.get(id) == Some(&inside);
             if let Some(found) =
@@ -235,9 +235,10 @@ impl Inner {
         place.open_tunnel(&tunnel).await?;
         let own_end = self.own_end(wanted).await.map_err(at("reading addresses"))?;
         let is_translated = own_end.is_none() && wanted.own().is_some();
-        let told = &mut state.encrypted;
+        let configured = &mut state.encrypted;
         let encrypted =
-            encryption::keep(place, &self.machine, config, wanted, mtu, is_translated, told).await;
+            encryption::keep(place, &self.machine, config, wanted, mtu, is_translated, configured)
+                .await;
         let encrypted = encrypted.unwrap_or_else(|error| {
             // Other networks go on.
             notices.push(Notice::NoEncryption { reason: error.with_cause() });
@@ -251,7 +252,7 @@ impl Inner {
             notices.push(Notice::NoIpv6 { reason: error.with_cause() });
             None
         });
-        self.tell(notices);
+        self.set_notices(notices);
         let direct = self.direct(&mut state.edge, wanted).await;
         let ways = place.netlink.ways(TABLE).await.map_err(at("reading its routes"))?;
         Ok(Ground { tunnel: tunnel.index, own_end, encrypted, out, direct, ways, ipv6 })
@@ -268,8 +269,13 @@ impl Inner {
         WayOut { machine: subnet.gateway(), router: subnet.nth(2), length: subnet.prefix_len() }
     }
 
-    /// The way out, and the machine's rules for it. Answers the number of the router's end, and what is in the way.
-    async fn way_out(&self, place: &Place, wanted: &Wanted) -> Result<(u32, Vec<Notice>), Error> {
+    /// Sets up the way out, and the machine's rules for it. Returns the number of the router's end, and what obstructs
+    /// it.
+    async fn way_out(
+        &self,
+        place: &RouterNetns,
+        wanted: &Wanted,
+    ) -> Result<(u32, Vec<Notice>), Error> {
         let machine = &self.machine;
         let links = machine.links().await.map_err(at("reading devices"))?;
         let routes = machine.routes().await.map_err(at("reading routes"))?;
@@ -280,7 +286,7 @@ impl Inner {
         Ok((out.index, found.map_err(at("forwarding packets"))?))
     }
 
-    /// Where other members reach this machine, if there are any. Filters of IPv6 are not looked at.
+    /// Where other members reach this machine, if there are any. Filters of IPv6 are not checked.
     async fn entrance(&self, wanted: &Wanted, links: &[Link]) -> io::Result<Entrance> {
         let own = wanted.own().filter(|own| own.underlay.is_ipv4());
         let Some(own) = own.filter(|_| wanted.peers().next().is_some()) else {
@@ -295,13 +301,13 @@ impl Inner {
         Ok(Entrance { device: device.map(|link| link.name.clone()), ports })
     }
 
-    fn tell(&self, found: Vec<Notice>) {
-        self.notices.send_if_modified(|told| {
-            for notice in found.iter().filter(|notice| !told.contains(notice)) {
+    fn set_notices(&self, found: Vec<Notice>) {
+        self.notices.send_if_modified(|shown| {
+            for notice in found.iter().filter(|notice| !shown.contains(notice)) {
                 tracing::warn!(%notice, "the network of tasks is degraded");
             }
-            let is_news = *told != found;
-            *told = found;
+            let is_news = *shown != found;
+            *shown = found;
             is_news
         });
     }
@@ -309,19 +315,19 @@ impl Inner {
 
 const DEFAULT_MTU: u32 = 1500;
 
-/// Has the router carry IPv6, and answers the routes that it has for it.
+/// Turns on IPv6 in the router, and returns its IPv6 routes.
 async fn ipv6(
-    place: &Place,
+    place: &RouterNetns,
     prefix: Ipv6Prefix,
     tunnel: u32,
-) -> Result<BTreeMap<Prefix, Way>, Error> {
+) -> Result<BTreeMap<Prefix, NextHop>, Error> {
     place.settle_ipv6(prefix, tunnel).await?;
     place.netlink.ipv6(prefix).ways(TABLE).await.map_err(at("reading its IPv6 routes"))
 }
 
-/// Has the kernel choose again for datagrams on their way from a service to a task that `is_gone`.
+/// Makes the kernel choose again for datagram flows from a service to a task that `is_gone`.
 async fn forget(
-    place: &Place,
+    place: &RouterNetns,
     families: Vec<Family>,
     is_gone: impl Fn((Ipv4Addr, Ipv4Addr)) -> bool + Send + 'static,
 ) -> io::Result<()> {
@@ -331,7 +337,7 @@ async fn forget(
     netns::within(place.netns.as_fd(), forget).await
 }
 
-/// Whether datagrams to a service go to a task that is not behind it: it left while nobody was here to see that.
+/// Whether datagrams to a service go to a task that is not behind it: it left while no worker was running.
 fn is_astray(
     services: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
     (service, task): (Ipv4Addr, Ipv4Addr),
@@ -341,16 +347,16 @@ fn is_astray(
     is_led && !services.get(&service).is_some_and(|tasks| tasks.contains(&task))
 }
 
-/// Ends connections of tasks here with whatever was in `lost`: nobody else will.
+/// Ends connections of tasks here with addresses in `lost`: the other end can no longer do that.
 async fn leave(
-    place: &Place,
+    place: &RouterNetns,
     wanted: &Wanted,
     families: &[Family],
     lost: Vec<Subnet>,
 ) -> io::Result<()> {
     let is_lost = Arc::new(move |address| lost.iter().any(|block| block.contains(address)));
     for family in families.iter().copied() {
-        // By a service's address a task is connected to somebody whom only the router knows.
+        // Only the router knows which task a connection to a service's address leads to.
         let find = {
             let is_lost = is_lost.clone();
             move || conntrack::streams(family, &*is_lost)
@@ -369,8 +375,8 @@ async fn leave(
 
 async fn lead(
     netlink: &Netlink,
-    found: &BTreeMap<Prefix, Way>,
-    wanted: &BTreeMap<Prefix, Way>,
+    found: &BTreeMap<Prefix, NextHop>,
+    wanted: &BTreeMap<Prefix, NextHop>,
 ) -> Result<(), Error> {
     let step = || at("setting its routes");
     for (to, way) in found.iter().filter(|(to, _)| !wanted.contains_key(to)) {
@@ -384,7 +390,7 @@ async fn lead(
 
 /// Loads the difference if the filter is as it was left, and everything otherwise.
 async fn filter(
-    place: &Place,
+    place: &RouterNetns,
     loaded: Option<(u32, Elements)>,
     next: Elements,
 ) -> Result<(u32, Elements), Error> {

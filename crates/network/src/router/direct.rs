@@ -7,16 +7,16 @@
 //! [`Device::keep`] makes the device `direct`, a cable between the router and this machine, and the machine's rules
 //! (`edge.rs`) that pass packets between the cable and the network card. In the router each peer has a hardware address
 //! that follows from its machine's address; the rules replace it by the true one. [`Probes`] find out which peers are
-//! reached that way: what clouds, switches, firewalls or older workers stop never counts as reached, and goes through
-//! the tunnel.
+//! reached that way: a peer that clouds, switches, firewalls or older workers block never counts as reached, and its
+//! packets go through the tunnel.
 //!
 //! # How the router uses it
 //!
-//! 1. Compares call [`Device::keep`], then [`Probes::ask`] with what it returns and with the peers that the kernel
-//!    sends to directly at that moment. Those stay reached unless they do not answer, so a worker that restarts
+//! 1. Each comparison calls [`Device::keep`], then [`Probes::ask`] with its result and with the peers that the kernel
+//!    sends to directly at that moment. Those stay reached unless they stop answering, so a worker that restarts
 //!    changes nothing. All others begin as not reached.
-//! 2. [`Probes::reached`] is true at once after that, and reports later changes: then compare again.
-//! 3. Without a device, `ask(None, …)` ends all questions, and nobody is reached.
+//! 2. [`Probes::reached`] is up to date at once after that, and reports later changes: then compare again.
+//! 3. Without a device, `ask(None, …)` ends all probing, and no peer is reached.
 //!
 //! The device is up before any filter is there: the router marks nothing that comes from it, so nothing passes.
 //! Probes arrive with one hop left (`ip ttl 1`). They are seen before an `ingress` filter drops them.
@@ -57,8 +57,8 @@ pub const DIRECT: &str = "direct";
 pub enum Unavailable {
     #[error("no other node is on this machine's network with the same packet size")]
     Alone,
-    #[error("{device} takes packets of {mtu} bytes, and other nodes were told {told}")]
-    Smaller { device: String, mtu: u32, told: u32 },
+    #[error("{device} takes packets of {mtu} bytes, and other nodes were told {announced}")]
+    Smaller { device: String, mtu: u32, announced: u32 },
     #[error("{0}")]
     Objection(#[from] Objection),
     #[error("cannot look after the device `{DIRECT}`")]
@@ -67,7 +67,7 @@ pub enum Unavailable {
     Edge(#[from] Error),
 }
 
-/// The device as it is now, and who may be behind it.
+/// The device as it is now, and the peers that may be behind it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
     pub index: u32,
@@ -77,7 +77,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// Makes it as it shall be, with a fixed neighbour for each peer. Removes it where it cannot be.
+    /// Creates or repairs the device, with a fixed neighbour for each peer. Removes it where it cannot work.
     pub(super) async fn keep(
         inner: &Inner,
         edge: &mut Loaded,
@@ -99,7 +99,7 @@ impl Device {
 }
 
 impl Router {
-    /// Does so for this part alone, and tells why there is no such device.
+    /// Does so for this part alone, and returns why there is no such device.
     pub async fn direct(&self, wanted: &Wanted) -> Result<Device, Unavailable> {
         let mut state = self.0.state.lock().await;
         Device::keep(&self.0, &mut state.edge, wanted).await
@@ -118,8 +118,8 @@ async fn keep(inner: &Inner, edge: &mut Loaded, wanted: &Wanted) -> Result<Devic
     let addresses: Vec<Ipv4Addr> = addresses.into_iter().map(|(address, _)| address).collect();
     let mac = uplink::judge(uplink, &addresses)?;
     if uplink.mtu < node.mtu {
-        let (device, mtu, told) = (uplink.name.clone(), uplink.mtu, node.mtu);
-        return Err(Unavailable::Smaller { device, mtu, told });
+        let (device, mtu, announced) = (uplink.name.clone(), uplink.mtu, node.mtu);
+        return Err(Unavailable::Smaller { device, mtu, announced });
     }
     let routes = uplink::Routes::new(machine.nearby().await?, uplink.index);
     let segment = segment(wanted, own, mac, node.mtu, |peer| routes.is_near(peer));
@@ -137,8 +137,8 @@ async fn keep(inner: &Inner, edge: &mut Loaded, wanted: &Wanted) -> Result<Devic
     Ok(Device { index, is_new, segment })
 }
 
-/// The device, made anew if its other end is gone, or if the card has another hardware address: the kernel takes
-/// only packets to a device's own.
+/// The device, made anew if its other end is gone, or if the card has another hardware address: the kernel accepts only
+/// packets to a device's own.
 async fn device(inner: &Inner, segment: &Segment) -> io::Result<(u32, bool)> {
     let Inner { place, machine, config, .. } = inner;
     let own_end = |cards: Vec<Card>| cards.into_iter().find(|card| card.name == DIRECT);
@@ -196,8 +196,8 @@ async fn neighbours(netlink: &Netlink, index: u32, segment: &Segment) -> io::Res
     netlink.remove_neighbours(index, &gone.collect::<BTreeSet<_>>()).await
 }
 
-/// Who may be reached: members on the same network that take packets of the same size, and share a clear network
-/// with this one.
+/// The peers that may be reached: members on the same network that accept packets of the same size, and share a clear
+/// network with this one.
 fn segment(
     wanted: &Wanted,
     own: Ipv4Addr,

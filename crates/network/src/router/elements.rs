@@ -11,7 +11,7 @@ use super::wanted::{Carrier, Wanted};
 use crate::kernel::family::Family;
 use crate::{Ipv6Prefix, Subnet};
 
-/// What the sets hold by their names, and who is behind each service address.
+/// What the sets hold by their names, and the tasks behind each service address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Elements {
     sets: BTreeMap<&'static str, BTreeSet<Element>>,
@@ -207,7 +207,7 @@ mod tests {
         assert!(before.batch(&before).is_empty());
         wanted.services.values_mut().next().unwrap().insert([10, 1, 0, 3].into());
         let batch = before.batch(&Elements::of(&wanted)).to_string();
-        // Two tasks and three divide twelve: only numbers that change hands are told.
+        // Two tasks and three divide twelve: only numbers that change their task are sent.
         let lines: Vec<&str> = batch.lines().collect();
         assert_eq!(lines.len(), 2, "{batch}");
         assert!(lines[0].starts_with("delete element ip cluster m12 { 10.1.0.200 . 1 :"));

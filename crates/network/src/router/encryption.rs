@@ -1,8 +1,8 @@
 //! The encrypted tunnel: WireGuard, whose peers are the nodes with addresses in encrypted networks.
 //!
-//! A peer may send only from its own addresses, so nobody has to be kept from the port, as with the clear tunnel.
-//! What the router of a peer says itself has the address that all routers have, and is not let in: a datagram to
-//! a port that nobody listens on is answered by silence, not by an error.
+//! A peer may send only from its own addresses, so the port needs no guard, unlike that of the clear tunnel. Packets
+//! from a peer's router itself have the address that all routers share, and are dropped: a datagram to a closed port
+//! gets no reply, not even an error.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use super::error::{Error, at};
-use super::place::Place;
+use super::place::RouterNetns;
 use super::wanted::{Carrier, Wanted};
 use super::{ENCRYPTED, ENCRYPTED_HEADERS, RouterConfig};
 use crate::kernel::netlink::Netlink;
@@ -25,25 +25,25 @@ pub struct Encryption {
     pub key: PrivateKey,
 }
 
-/// What the tunnel knows from this process.
+/// What this process has configured the tunnel with.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct Configured {
     /// None: the one that the router began with.
     pub key: Option<PrivateKey>,
-    /// Where its peers are, as managers say.
+    /// Where its peers are, according to the managers.
     endpoints: BTreeMap<PublicKey, SocketAddr>,
 }
 
-/// Makes the tunnel as it shall be, and answers its number. None where no network needs it, or the machine
-/// cannot: then there is none. `is_translated` if others reach this machine at an address that it does not have itself.
+/// Creates or repairs the tunnel, and returns its number. Without a network that needs it, or on a machine that cannot
+/// encrypt, there is none. `is_translated` if others reach this machine at an address that it does not have itself.
 pub async fn keep(
-    place: &Place,
+    place: &RouterNetns,
     machine: &Netlink,
     config: &RouterConfig,
     wanted: &Wanted,
     mtu: u32,
     is_translated: bool,
-    told: &mut Told,
+    configured: &mut Configured,
 ) -> Result<Option<u32>, Error> {
     let is_needed = wanted.networks.values().any(|network| network.encrypted);
     let Some(Encryption { by, key }) = config.encryption.as_ref().filter(|_| is_needed) else {
@@ -60,11 +60,12 @@ pub async fn keep(
     let is_ipv6 = wanted.own().is_some_and(|own| own.underlay.is_ipv6());
     let mtu = mtu.saturating_sub(ENCRYPTED_HEADERS[usize::from(is_ipv6)]);
     let mut device = place.encrypted(machine, by, &config.program, mtu).await?;
-    let key = told.key.as_ref().unwrap_or(key);
+    let key = configured.key.as_ref().unwrap_or(key);
     let mut tunnel = tunnel(wanted, key, config.encrypted_port);
     for (key, peer) in &mut tunnel.peers {
         peer.keep_alive = is_translated;
-        peer.has_moved = told.endpoints.get(key).is_some_and(|old| Some(*old) != peer.endpoint);
+        peer.has_moved =
+            configured.endpoints.get(key).is_some_and(|old| Some(*old) != peer.endpoint);
     }
     let tunnel = Arc::new(tunnel);
     let set = || {
@@ -72,7 +73,7 @@ pub async fn keep(
         netns::within(place.netns.as_fd(), move || wireguard::set(by, &name, &tunnel))
     };
     if let Err(error) = set().await {
-        // A device that a program made before the kernel could knows the kernel's words no more.
+        // A device that a program made before the kernel had WireGuard does not understand the kernel's messages.
         tracing::debug!(%error, "making the encrypted tunnel anew");
         let deleted = place.netlink.delete_link(device.index).await;
         deleted.map_err(at("removing the encrypted tunnel"))?;
@@ -80,7 +81,7 @@ pub async fn keep(
         set().await.map_err(at("telling the encrypted tunnel its peers"))?;
     }
     let endpoints = tunnel.peers.iter().filter_map(|(key, peer)| Some((*key, peer.endpoint?)));
-    told.endpoints = endpoints.collect();
+    configured.endpoints = endpoints.collect();
     if !device.is_up {
         let opened = place.netlink.set_up(device.index).await;
         opened.map_err(at("opening the encrypted tunnel"))?;

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use super::direct::DIRECT;
 use super::{CABLE, ENCRYPTED, Router, TABLE, TUNNEL};
-use crate::kernel::netlink::{Prefix, Way};
+use crate::kernel::netlink::{NextHop, Prefix};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
@@ -21,7 +21,7 @@ pub enum Exit {
 /// The routes as the kernel has them now.
 #[derive(Debug, Clone, Default)]
 pub struct Exits {
-    ways: BTreeMap<Prefix, Way>,
+    ways: BTreeMap<Prefix, NextHop>,
     /// Names of devices by their numbers.
     devices: BTreeMap<u32, String>,
 }
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn the_narrowest_route_says_by_which_device_a_task_is_reached() {
         let names = [(1, "out"), (2, "tunnel"), (3, "direct"), (4, "wireguard"), (5, "task0a")];
-        let way = |device| Way { device, ..Way::default() };
+        let way = |device| NextHop { device, ..NextHop::default() };
         let routes: [([u8; 4], u8, Option<u32>); 6] = [
             ([0, 0, 0, 0], 0, Some(1)),
             ([10, 1, 0, 0], 16, None),

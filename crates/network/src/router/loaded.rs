@@ -46,13 +46,13 @@ impl Loaded {
                 true
             }
             Ok(_) => self.listing.is_empty(),
-            // Without `nft` nobody knows; rules that were loaded do not go by themselves.
+            // Without `nft` this cannot be checked; rules that were loaded do not disappear by themselves.
             Err(nft::Error::Run { .. }) => !self.listing.is_empty(),
             Err(nft::Error::Refused { .. }) => false,
         }
     }
 
-    /// Loads the rules if they are missing or shall be others.
+    /// Loads the rules if they are missing or have changed.
     pub async fn load(
         &mut self,
         text: String,

@@ -1,8 +1,8 @@
 //! The machine's rules for the tunnel: only tunnels of members send to its port.
 //!
-//! The packets inside say themselves whose they are, so a stranger's must never get in. Others believe this
-//! machine, so neither its programs nor its containers may send there either: only the kernel does, which
-//! has no user. If these rules cannot be put back, the tunnel is closed.
+//! The inner packets name their own sender, so a stranger's must never get in. Other members trust this machine, so
+//! neither its programs nor its containers may send there: only the kernel does, which has no user. If these rules
+//! cannot be restored, the tunnel is closed.
 
 use std::net::IpAddr;
 

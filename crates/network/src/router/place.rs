@@ -17,14 +17,14 @@ use crate::bridge::{LOOPBACK, mac};
 use crate::kernel::changes::Changes;
 use crate::kernel::netfilter::elements::Transaction;
 use crate::kernel::netfilter::generation::Generation;
-use crate::kernel::netlink::{Link, Netlink, Rule, Way, Wire};
+use crate::kernel::netlink::{Link, Netlink, NextHop, Rule, Wire};
 use crate::kernel::netns::{self, Sysctl};
 use crate::kernel::nft;
 use crate::kernel::wireguard::{self, Encrypter};
 
 /// An open door to the namespace. It lives as long as this does, even without its file.
 #[derive(Debug)]
-pub struct Place {
+pub struct RouterNetns {
     pub netns: OwnedFd,
     pub netlink: Netlink,
     pub changes: Changes,
@@ -46,13 +46,13 @@ const SYSCTLS: &[Sysctl] = &[
     // Sources are checked by the packet filter, which knows them one by one.
     sysctl("net/ipv4/conf/all/rp_filter", "0"),
     sysctl("net/ipv4/conf/default/rp_filter", "0"),
-    // All routers have the same address, and tell each other's tasks of errors.
+    // All routers have the same address, and send errors to each other's tasks.
     sysctl("net/ipv4/conf/all/accept_local", "1"),
     sysctl("net/ipv4/conf/all/send_redirects", "0"),
     sysctl("net/ipv4/conf/default/send_redirects", "0"),
-    // Otherwise packets of open connections are delivered before anybody looks at their marks.
+    // Otherwise packets of open connections are delivered before their marks are checked.
     sysctl("net/ipv4/ip_early_demux", "0"),
-    // Every forbidden connection shall fail at once, not only the first in a second.
+    // Every forbidden connection must fail at once, not only the first in a second.
     sysctl("net/ipv4/icmp_ratelimit", "0"),
     optional("net/ipv4/tcp_tw_reuse", "1"),
     optional("net/ipv6/conf/all/disable_ipv6", "1"),
@@ -74,7 +74,7 @@ const IPV6: [Sysctl; 7] = [
 const TRACKING: [Sysctl; 2] = [
     // Connections to services may be idle for weeks, the longest that every kernel takes.
     optional("net/netfilter/nf_conntrack_tcp_timeout_established", "2147483"),
-    // Segments far ahead of their connection, as after loss and reordering, would pass untranslated. Whoever gets one
+    // Segments far ahead of their connection, as after loss and reordering, would pass untranslated. Their receiver
     // knows no such connection, and resets it.
     optional("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
 ];
@@ -82,7 +82,7 @@ const TRACKING: [Sysctl; 2] = [
 const LOCAL: u8 = 255;
 const MAIN: u8 = 254;
 
-/// What is marked, and what the router itself sends, finds its way. All else is refused or lost.
+/// Marked packets, and those that the router itself sends, find a route. All others are refused or dropped.
 const RULES: [Rule; 8] = [
     Rule { priority: 5, mark: Some(VISITORS_MARK), own: false, table: VISITORS_TABLE },
     Rule { priority: 10, mark: Some(MARK), own: false, table: LOCAL },
@@ -102,7 +102,7 @@ pub struct WayOut {
     pub length: u8,
 }
 
-impl Place {
+impl RouterNetns {
     /// Enters the namespace pinned to `path`, or makes one.
     pub async fn open(path: &Path) -> Result<Self, Error> {
         if let Some(folder) = path.parent() {
@@ -122,7 +122,7 @@ impl Place {
         .await
         .map_err(at("listening for changes"))?;
         let (netns, netlink) = (inside.netns, inside.netlink);
-        Ok(Place { netns, netlink, changes, generation, loads: AtomicU32::new(0) })
+        Ok(RouterNetns { netns, netlink, changes, generation, loads: AtomicU32::new(0) })
     }
 
     /// Addresses, rules and the route that refuses.
@@ -154,8 +154,8 @@ impl Place {
         self.found(TUNNEL).await
     }
 
-    /// Lets packets into the tunnel. Its one neighbour stands for all machines: they are told apart by
-    /// the routes, and take what is sent to any address.
+    /// Lets packets into the tunnel. Its one neighbour stands for all machines: the routes distinguish them, and they
+    /// accept frames for any address.
     pub async fn open_tunnel(&self, tunnel: &Link) -> Result<(), Error> {
         let step = || at("opening the tunnel");
         if !tunnel.is_up {
@@ -194,9 +194,9 @@ impl Place {
         Ok(link)
     }
 
-    /// Has a program make the device, and takes it from the machine.
+    /// Lets a program create the device, and moves it out of the machine's namespace.
     async fn start(&self, machine: &Netlink, program: &str) -> io::Result<()> {
-        // Left by somebody who was stopped in the middle of this.
+        // Left by a worker that was stopped in the middle of this.
         if let Some(old) = machine.link(program).await? {
             machine.delete_link(old.index).await?;
         }
@@ -207,8 +207,8 @@ impl Place {
         machine.give(made.index, self.netns.as_fd(), ENCRYPTED).await
     }
 
-    /// The router's end of the wire to the machine. Neither end asks for the other: the router answers
-    /// no strangers.
+    /// The router's end of the wire to the machine. Neither end resolves the other's address: the router replies to no
+    /// strangers.
     pub async fn way_out(
         &self,
         machine: &Netlink,
@@ -256,9 +256,9 @@ impl Place {
         found.ok_or_else(|| at("finding its devices")(io::ErrorKind::NotFound.into()))
     }
 
-    /// Loads rules here, and answers how often they were changed since this namespace began.
+    /// Loads rules here, and returns how often they were changed since this namespace began.
     pub async fn load(&self, text: String) -> Result<u32, Error> {
-        // What somebody else changes meanwhile would be taken for ours.
+        // What another program changes meanwhile would be taken for ours.
         if text.is_empty() {
             return self.generation();
         }
@@ -273,7 +273,7 @@ impl Place {
             .map_err(at("entering its namespace"))?
             .map_err(|source| Error::Filter { place: "router", source })?;
         let now = self.generation()?;
-        // A text without a change is none. More than one would be somebody else's.
+        // A text that changes nothing does not count. More than one change would be another program's.
         let own = u32::from(now != before);
         self.loads.fetch_add(own, Ordering::Relaxed);
         Ok(before.wrapping_add(own))
@@ -283,7 +283,7 @@ impl Place {
         self.generation.now().map_err(at("counting changes of its rules"))
     }
 
-    /// Changes elements here, as one transaction, and answers the same.
+    /// Changes elements here, as one transaction, and returns the same count.
     pub async fn change(&self, batch: Batch) -> Result<u32, Error> {
         let Some(transaction) = batch.transaction() else {
             return self.load(batch.to_string()).await;
@@ -291,7 +291,7 @@ impl Place {
         self.commit(transaction).await.map_err(at("changing elements of its rules"))
     }
 
-    /// Answers how often the rules were changed with this and without what others do meanwhile.
+    /// Returns how often the rules were changed, with this change and without those that others make meanwhile.
     pub async fn commit(&self, transaction: Transaction) -> io::Result<u32> {
         let before = self.generation.now()?;
         netns::within(self.netns.as_fd(), move || transaction.commit()).await?;
@@ -300,7 +300,7 @@ impl Place {
         Ok(before.wrapping_add(own))
     }
 
-    /// Pins the namespace again if somebody removed its file.
+    /// Pins the namespace again if its file was removed.
     pub fn stay(&self, path: &Path) -> Result<(), Error> {
         let step = || at("pinning its namespace");
         if !netns::is_pinned(self.netns.as_fd(), path).map_err(step())? {
@@ -315,7 +315,7 @@ async fn settle(netlink: &Netlink) -> Result<(), Error> {
     let added = netlink.add_address(LOOPBACK, GATEWAY, 32).await;
     added.map_err(at("setting its address"))?;
     netlink.set_up(LOOPBACK).await.map_err(at("bringing its loopback up"))?;
-    let refusal = Way::default();
+    let refusal = NextHop::default();
     let refused = netlink.set_way(MAIN, (Ipv4Addr::UNSPECIFIED, 0), &refusal).await;
     refused.map_err(at("refusing what is not allowed"))?;
     let kept = netlink.deliver_all(VISITORS_TABLE).await;

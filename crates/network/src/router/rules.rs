@@ -1,13 +1,13 @@
 //! The packet filter of the router. Its rules never change; what changes are the elements of its sets.
 //!
-//! It forbids by not allowing: only packets that it marks find a route. Without it nothing passes, and
-//! whoever looks at `nft list ruleset` sees all that is allowed. It also resets connections that it forbids:
-//! a program that connects hears of a missing route a second later only, as its socket is busy at first.
+//! It forbids by not allowing: only packets that it marks find a route. Without it nothing passes, and `nft list
+//! ruleset` shows all that is allowed. It also resets connections that it forbids: a program that connects would learn
+//! of a missing route only a second later, as its socket is busy at first.
 //!
-//! IPv6 has the same filter with its own words, so what is true of the one is true of the other.
+//! IPv6 has the same filter with its own keywords, so what is true of the one is true of the other.
 //!
-//! Published ports speak to tasks in the name of their visitors, from sockets here. What a task answers goes
-//! back to such a socket, wherever its address says that it should go.
+//! Published ports connect to tasks from sockets here, with their visitors' addresses. A task's replies go back to such
+//! a socket, whatever their destination address.
 
 use std::fmt::Write;
 
@@ -22,7 +22,7 @@ use crate::kernel::family::Family;
 
 pub const TABLE: &str = "cluster";
 
-/// The sets and what they hold, in the words of IPv4.
+/// The sets and what they hold, with the keywords of IPv4.
 pub const SETS: [(&str, &str); 9] = [
     // Our end of a task's cable, and an address of the task.
     ("from", "typeof iifname . ip saddr"),
@@ -41,8 +41,8 @@ pub const SETS: [(&str, &str); 9] = [
     ("self", "type ipv4_addr . ipv4_addr"),
 ];
 
-/// Connections by a service's address to another node that were let through. Their packets meet fewer rules: of what was
-/// asked then, only who has which address can change.
+/// Connections by a service's address to another node that were let through. Their packets meet fewer rules: of what
+/// was checked then, only the owner of an address can change.
 const LED_MARK: u32 = 1;
 
 /// The map that has `size` numbers for each service.
@@ -108,7 +108,7 @@ fn of(family: Family) -> String {
     if family == Family::Ipv4 {
         let _ = writeln!(balance, "ip daddr {DOCKER_RESOLVER} dnat to {GATEWAY}");
     }
-    // Questions whether packets arrive go no further.
+    // Probes of the direct way go no further.
     let probes = match family {
         Family::Ipv4 => format!("iifname \"{DIRECT}\" ip ttl 1 drop\n"),
         Family::Ipv6(_) => String::new(),

@@ -10,10 +10,10 @@
 //! does ([`Shortcuts::close`]), and opens a moment after it ([`Shortcuts::open`]), when no start of a task waits. When
 //! anything is in doubt its rules go, and packets of open connections take the long way meanwhile.
 //!
-//! Its packets leave by a device of their own: that of the long way wants to be told the machine by a route. On the
-//! wire they are the same.
+//! Its packets leave by a device of their own: that of the long way needs a route to name the machine. On the wire they
+//! are the same.
 //!
-//! People look with `nft list table netdev shortcuts` in the router.
+//! To inspect it, run `nft list table netdev shortcuts` in the router.
 
 mod plan;
 mod rules;
@@ -25,7 +25,7 @@ use std::os::fd::AsFd;
 pub use plan::Plan;
 
 use super::error::{Error, at};
-use super::place::Place;
+use super::place::RouterNetns;
 use crate::kernel::family::Family;
 use crate::kernel::netfilter::conntrack;
 use crate::kernel::netfilter::elements::{NETDEV, Transaction};
@@ -63,8 +63,8 @@ impl Shortcuts {
         matches!(self, Self::Open { known, .. } if known.near.contains_key(cable))
     }
 
-    /// Takes away what `next` does not have. Only then may the long way forbid it.
-    pub async fn close(&mut self, place: &Place, next: &Plan) -> Result<(), Error> {
+    /// Removes what `next` does not have. Only then may the long way forbid it.
+    pub async fn close(&mut self, place: &RouterNetns, next: &Plan) -> Result<(), Error> {
         let Self::Open { known, .. } = self else { return self.clear(place).await };
         if known.packet_max != next.packet_max {
             return self.clear(place).await;
@@ -82,8 +82,8 @@ impl Shortcuts {
         Ok(())
     }
 
-    /// Takes all away, if there may be anything.
-    pub async fn clear(&mut self, place: &Place) -> Result<(), Error> {
+    /// Removes everything, if there may be anything.
+    pub async fn clear(&mut self, place: &RouterNetns) -> Result<(), Error> {
         if !matches!(self, Self::Closed) {
             *self = Self::Unknown;
             place.load(format!("table netdev {TABLE}\ndelete table netdev {TABLE}\n")).await?;
@@ -95,13 +95,13 @@ impl Shortcuts {
     /// Adds what only `next` has. Before, the long way must allow it.
     pub async fn open(
         &mut self,
-        place: &Place,
+        place: &RouterNetns,
         machine: &Netlink,
         devices: Devices,
         next: &Plan,
     ) -> Result<(), Error> {
         let is_other = matches!(self, Self::Open { devices: old, .. } if *old != devices);
-        // Somebody may have deleted it: newer kernels drop what its rules lead there.
+        // It may have been deleted: newer kernels drop what its rules lead there.
         let is_there =
             place.netlink.link(DEVICE).await.map_err(at("finding its devices"))?.is_some();
         if is_other || !is_there {
@@ -130,7 +130,7 @@ impl Shortcuts {
     }
 }
 
-async fn add(place: &Place, devices: Devices, new: &Plan, known: &Plan) -> Result<(), Error> {
+async fn add(place: &RouterNetns, devices: Devices, new: &Plan, known: &Plan) -> Result<(), Error> {
     meet(place, devices.shortcut, new).await.map_err(at("leading the short way to other nodes"))?;
     place.load(rules::foundation(new, known, devices.direct.is_some())).await?;
     // Whatever is translated from now on is noted. Whatever was before, the kernel knows.
@@ -140,7 +140,7 @@ async fn add(place: &Place, devices: Devices, new: &Plan, known: &Plan) -> Resul
 }
 
 /// Streams that went the long way meanwhile end unseen now, and would be remembered for weeks.
-async fn forget(place: &Place, plan: &Plan) -> Result<(), Error> {
+async fn forget(place: &RouterNetns, plan: &Plan) -> Result<(), Error> {
     let plan = plan.clone();
     let forget = move || conntrack::forget_plain(Family::Ipv4, |one, other| plan.joins(one, other));
     let forgotten = netns::within(place.netns.as_fd(), forget).await;
@@ -148,7 +148,7 @@ async fn forget(place: &Place, plan: &Plan) -> Result<(), Error> {
 }
 
 /// A new device and rules that let nothing through yet.
-async fn begin(place: &Place, machine: &Netlink, devices: Devices) -> Result<(), Error> {
+async fn begin(place: &RouterNetns, machine: &Netlink, devices: Devices) -> Result<(), Error> {
     let step = || at("creating the short way to other nodes");
     if let Some(old) = place.netlink.link(DEVICE).await.map_err(step())? {
         place.netlink.delete_link(old.index).await.map_err(step())?;
@@ -157,7 +157,7 @@ async fn begin(place: &Place, machine: &Netlink, devices: Devices) -> Result<(),
     let link = place.netlink.link(DEVICE).await.map_err(step())?;
     let link = link.ok_or_else(|| step()(io::ErrorKind::NotFound.into()))?;
     place.netlink.set_up(link.index).await.map_err(step())?;
-    // Before Linux 5.16 nobody sees what is translated, so what arrives goes the long way.
+    // Before Linux 5.16 no rule can see what is translated, so incoming packets go the long way.
     let has_direct = devices.direct.is_some();
     match place.load(rules::frame(true, has_direct)).await {
         Ok(_) => Ok(()),
@@ -165,8 +165,8 @@ async fn begin(place: &Place, machine: &Netlink, devices: Devices) -> Result<(),
     }
 }
 
-/// Tells the device which machine has which block. A block's first address stands for its machine.
-async fn meet(place: &Place, device: Shortcut, new: &Plan) -> io::Result<()> {
+/// Configures the device with the machine of each block. A block's first address stands for its machine.
+async fn meet(place: &RouterNetns, device: Shortcut, new: &Plan) -> io::Result<()> {
     let Some(link) = place.netlink.link(DEVICE).await? else {
         return Err(io::ErrorKind::NotFound.into());
     };
@@ -179,7 +179,7 @@ async fn meet(place: &Place, device: Shortcut, new: &Plan) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes `gone` away. Networks stay as long as `next` has them.
+/// Removes `gone`. Networks stay as long as `next` has them.
 fn closing(gone: &Plan, next: &Plan) -> Transaction {
     let mut transaction = Transaction::new(TABLE);
     let mut delete = |set: &str, keys: Vec<Vec<u8>>| {

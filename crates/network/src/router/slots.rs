@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 pub const SIZES: [usize; 4] = [1, 12, 60, 240];
 const LARGEST: usize = SIZES[SIZES.len() - 1];
 
-/// Who gets which number.
+/// Which task gets which number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slots {
     /// Index into [`SIZES`].

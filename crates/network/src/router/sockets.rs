@@ -1,8 +1,7 @@
-//! Sockets in the router for whoever is outside of it, such as published ports.
+//! Sockets in the router for callers outside of it, such as published ports.
 //!
-//! A socket belongs to the namespace of the thread that opened it, so one thread stays there and opens them.
-//! Some speak in the name of a visitor: the router lets them have any address, and keeps the answers (see
-//! `rules.rs`).
+//! A socket belongs to the namespace of the thread that opened it, so one thread stays there and opens them. Some use a
+//! visitor's address: the router lets them bind any address, and delivers the replies to them (see `rules.rs`).
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -23,10 +22,10 @@ type Request = (Type, Option<SocketAddrV4>, oneshot::Sender<io::Result<Socket>>)
 
 /// Where sockets in the router come from. Clones share it; the thread ends with the last one.
 #[derive(Debug, Clone)]
-pub struct Door(Arc<Inside>);
+pub struct Door(Arc<DoorThread>);
 
 #[derive(Debug)]
-struct Inside {
+struct DoorThread {
     netns: OwnedFd,
     requests: Sender<Request>,
 }
@@ -45,7 +44,7 @@ impl Door {
             Ok(()) => serve(&requests),
             Err(error) => tracing::warn!(%error, "no sockets in the router"),
         })?;
-        Ok(Door(Arc::new(Inside { netns, requests: sender })))
+        Ok(Door(Arc::new(DoorThread { netns, requests: sender })))
     }
 
     /// Runs `work` in the router's namespace, to open other sockets there. They stay there wherever they are
@@ -70,8 +69,8 @@ impl Door {
                 TcpSocket::from_std_stream(socket.into()).connect(to).await
             };
             match connected.await {
-                // The same visitor had a connection there a moment ago, or has one by another port. Or it has an address
-                // that tasks may have, who would get the answers.
+                // The same visitor had a connection there a moment ago, or has one by another port. Or it has an
+                // address that a task may have, which would then get the replies.
                 Err(error) if is_taken(&error) => {
                     tracing::debug!(%visitor, %to, "a container sees its node, not the visitor");
                 }
@@ -123,7 +122,7 @@ fn serve(requests: &Receiver<Request>) {
             Some(visitor) if is_inside(visitor) => Err(io::ErrorKind::AddrNotAvailable.into()),
             _ => Socket::new(Domain::IPV4, kind.nonblocking(), None),
         };
-        // Whoever does not wait any more needs none.
+        // A caller that no longer waits needs none.
         let _ = request.send(socket);
     }
 }

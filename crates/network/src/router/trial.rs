@@ -1,4 +1,4 @@
-//! Whether this machine can be a router, found out by being one where nobody sees it.
+//! Whether this machine can be a router, found out by building one in scratch namespaces.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
-use super::place::Place;
+use super::place::RouterNetns;
 use super::wanted::{Network, Node, Wanted};
 use super::{Encrypter, Encryption, Error, PrivateKey, Router, RouterConfig, encryption};
 use crate::Subnet;
@@ -53,15 +53,16 @@ async fn encrypt(by: Encrypter) -> Result<(), Error> {
         encryption: Some(Encryption { by, key }),
         ..RouterConfig::default()
     };
-    let place = Place::open(&config.netns).await?;
+    let place = RouterNetns::open(&config.netns).await?;
     for network in wanted.networks.values_mut() {
         network.encrypted = true;
     }
-    let mut told = encryption::Told::default();
-    let made = encryption::keep(&place, &machine, &config, &wanted, 1500, false, &mut told).await;
+    let mut configured = encryption::Configured::default();
+    let made =
+        encryption::keep(&place, &machine, &config, &wanted, 1500, false, &mut configured).await;
     // A program ends with its device, and would keep the namespaces until then.
     wanted.networks.clear();
-    encryption::keep(&place, &machine, &config, &wanted, 1500, false, &mut told).await?;
+    encryption::keep(&place, &machine, &config, &wanted, 1500, false, &mut configured).await?;
     made.map(drop)
 }
 

@@ -1,4 +1,4 @@
-//! What the router of a node shall do, as a plain value.
+//! What the router of a node must do, as a plain value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -28,7 +28,7 @@ pub struct Wanted {
 pub struct Node {
     /// Where other members reach this machine.
     pub underlay: IpAddr,
-    /// The largest packet it sends and takes there.
+    /// The largest packet it sends and accepts there.
     pub mtu: u32,
     /// The addresses that it may give to tasks, of all networks.
     pub blocks: Vec<Subnet>,
@@ -64,7 +64,7 @@ pub struct Task {
     pub addresses: Vec<(String, Ipv4Addr)>,
 }
 
-/// Why a value makes no sense. The router then goes on as before.
+/// Why a value is invalid. The router then goes on as before.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WantedError {
     #[error("this node ({0}) is not among the nodes")]
@@ -158,7 +158,7 @@ impl Wanted {
         distinct
     }
 
-    /// Refuses what would let strangers meet: isolation rests on addresses.
+    /// Refuses values that would connect separate networks: isolation rests on addresses.
     pub fn check(&self) -> Result<(), WantedError> {
         if self.own().is_none() {
             return Err(WantedError::Stranger(self.node.clone()));

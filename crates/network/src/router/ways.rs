@@ -5,13 +5,14 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::wanted::{Carrier, Task, Wanted};
 use super::{ENCRYPTED_HEADERS, GATEWAY, TUNNEL_HEADERS, TUNNEL_NEIGHBOUR};
-use crate::kernel::netlink::{Prefix, Way};
+use crate::kernel::netlink::{NextHop, Prefix};
 
 /// Numbers of the router's devices, and where its tunnels begin.
 #[derive(Debug, Clone, Default)]
 pub struct Devices {
     pub tunnel: u32,
-    /// The machine's address as others know it, if the machine has it itself: others take tunnels from there only.
+    /// The machine's address as others know it, if the machine has it itself: others accept tunnel packets only from
+    /// there.
     pub own_end: Option<IpAddr>,
     /// None while it cannot be: then nothing goes to the blocks behind it.
     pub encrypted: Option<u32>,
@@ -31,21 +32,22 @@ impl Devices {
     }
 }
 
-/// The routes of the router: tasks here, blocks elsewhere, the way out for whatever is outside, if there is one. An
-/// address of the cluster that nobody has is refused at once.
+/// The routes of the router: tasks here, blocks elsewhere, and the way out for the rest, if there is one. An unused
+/// address of the cluster is refused at once.
 pub fn ways(
     wanted: &Wanted,
     devices: &Devices,
     machine: Option<Ipv4Addr>,
-) -> BTreeMap<Prefix, Way> {
+) -> BTreeMap<Prefix, NextHop> {
     let mut ways = BTreeMap::new();
-    let way = |device| Way { device: Some(device), source: Some(GATEWAY), ..Way::default() };
+    let way =
+        |device| NextHop { device: Some(device), source: Some(GATEWAY), ..NextHop::default() };
     if machine.is_some() {
-        let out = Way { gateway: machine, source: None, ..way(devices.out) };
+        let out = NextHop { gateway: machine, source: None, ..way(devices.out) };
         ways.insert((Ipv4Addr::UNSPECIFIED, 0), out);
     }
     for subnet in wanted.inside() {
-        ways.insert((subnet.network(), subnet.prefix_len()), Way::default());
+        ways.insert((subnet.network(), subnet.prefix_len()), NextHop::default());
     }
     let own_mtu = wanted.own().map_or(u32::MAX, |own| own.mtu);
     for (node, block, carrier) in wanted.far_blocks() {
@@ -58,9 +60,9 @@ pub fn ways(
             (Carrier::Clear, _)
                 if let Some((device, machine)) = devices.direct_to(node.underlay) =>
             {
-                Way { gateway: Some(machine), mtu: mtu(TUNNEL_HEADERS), ..way(device) }
+                NextHop { gateway: Some(machine), mtu: mtu(TUNNEL_HEADERS), ..way(device) }
             }
-            (Carrier::Clear, _) => Way {
+            (Carrier::Clear, _) => NextHop {
                 gateway: Some(TUNNEL_NEIGHBOUR),
                 peer: Some(node.underlay),
                 own_end: devices.own_end.filter(|own| own.is_ipv4() == node.underlay.is_ipv4()),
@@ -68,9 +70,9 @@ pub fn ways(
                 ..way(devices.tunnel)
             },
             (Carrier::Encrypted(_), Some(device)) => {
-                Way { mtu: mtu(ENCRYPTED_HEADERS), ..way(device) }
+                NextHop { mtu: mtu(ENCRYPTED_HEADERS), ..way(device) }
             }
-            (Carrier::Encrypted(_), None) => Way::default(),
+            (Carrier::Encrypted(_), None) => NextHop::default(),
         };
         ways.insert((block.network(), block.prefix_len()), tunnel);
     }
@@ -85,12 +87,12 @@ pub fn ways(
 
 /// The routes in a task: to each of its networks with its address there, and to the rest with one that
 /// may go out, if it has any.
-pub fn inside(wanted: &Wanted, task: &Task, device: u32) -> BTreeMap<Prefix, Way> {
-    let by = |source: Ipv4Addr| Way {
+pub fn inside(wanted: &Wanted, task: &Task, device: u32) -> BTreeMap<Prefix, NextHop> {
+    let by = |source: Ipv4Addr| NextHop {
         device: Some(device),
         gateway: Some(GATEWAY),
         source: Some(source),
-        ..Way::default()
+        ..NextHop::default()
     };
     let mut ways = BTreeMap::new();
     let is_open = |id: &str| wanted.networks.get(id).is_some_and(|network| !network.internal);
@@ -164,7 +166,10 @@ mod tests {
         let way = &found[&block];
         assert_eq!((way.device, way.gateway, way.peer, way.mtu), (Some(4), None, None, Some(1440)));
         devices.encrypted = None;
-        assert_eq!(ways(&wanted, &devices, Some([169, 254, 2, 1].into()))[&block], Way::default());
+        assert_eq!(
+            ways(&wanted, &devices, Some([169, 254, 2, 1].into()))[&block],
+            NextHop::default()
+        );
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub type Prefix = (Ipv4Addr, u8);
 
 /// Where a route leads. Without a device packets are refused at once.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Way {
+pub struct NextHop {
     pub device: Option<u32>,
     pub gateway: Option<Ipv4Addr>,
     /// What packets of this namespace itself carry as their source.
@@ -221,7 +221,7 @@ impl Netlink {
         Ok(())
     }
 
-    pub async fn ways(&self, table: u8) -> io::Result<BTreeMap<Prefix, Way>> {
+    pub async fn ways(&self, table: u8) -> io::Result<BTreeMap<Prefix, NextHop>> {
         let mut filter = RouteMessage::default();
         filter.header.address_family = self.family.address_family();
         let found: Vec<RouteMessage> =
@@ -231,7 +231,7 @@ impl Netlink {
     }
 
     /// Adds a route, or makes it lead elsewhere.
-    pub async fn set_way(&self, table: u8, to: Prefix, way: &Way) -> io::Result<()> {
+    pub async fn set_way(&self, table: u8, to: Prefix, way: &NextHop) -> io::Result<()> {
         let message = route(self.family, table, to, way);
         self.handle.route().add(message).replace().execute().await.map_err(into_io)
     }
@@ -253,7 +253,7 @@ impl Netlink {
     }
 
     /// One that is gone already is fine.
-    pub async fn remove_way(&self, table: u8, to: Prefix, way: &Way) -> io::Result<()> {
+    pub async fn remove_way(&self, table: u8, to: Prefix, way: &NextHop) -> io::Result<()> {
         let removed = self.handle.route().del(route(self.family, table, to, way)).execute().await;
         tolerate(removed, libc::ESRCH)
     }
@@ -300,7 +300,7 @@ fn to(family: Family, table: u8, to: Prefix) -> RouteMessageBuilder<IpAddr> {
     route
 }
 
-fn route(family: Family, table: u8, destination: Prefix, way: &Way) -> RouteMessage {
+fn route(family: Family, table: u8, destination: Prefix, way: &NextHop) -> RouteMessage {
     let mut route = to(family, table, destination);
     match way.device {
         Some(device) => route = route.output_interface(device),
@@ -343,13 +343,13 @@ fn route(family: Family, table: u8, destination: Prefix, way: &Way) -> RouteMess
 }
 
 /// None for a route to strangers.
-fn way(family: Family, message: &RouteMessage) -> Option<(Prefix, Way)> {
+fn way(family: Family, message: &RouteMessage) -> Option<(Prefix, NextHop)> {
     let address = |address: &RouteAddress| match address {
         RouteAddress::Inet(ip) => family.known((*ip).into()),
         RouteAddress::Inet6(ip) => family.known((*ip).into()),
         _ => None,
     };
-    let mut way = Way::default();
+    let mut way = NextHop::default();
     let mut destination = None;
     for attribute in &message.attributes {
         match attribute {

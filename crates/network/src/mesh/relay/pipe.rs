@@ -52,7 +52,7 @@ impl Pipe {
         self.filled == 0
     }
 
-    /// Takes what has come into the empty pipe; 0 is the end.
+    /// Moves what has arrived into the empty pipe; 0 is the end.
     pub fn poll_fill(
         &mut self,
         context: &mut Context<'_>,

@@ -1,7 +1,7 @@
 //! Whether the other end of a connection is still there while bytes are under way to it.
 //!
-//! Keepalive says nothing then, and `TCP_USER_TIMEOUT` also ends a connection whose reader pauses: the kernel
-//! (`tcp_probe_timer`) counts how long the window stays closed, not how long nobody answers.
+//! Keepalive sends nothing then, and `TCP_USER_TIMEOUT` also ends a connection whose reader pauses: the kernel
+//! (`tcp_probe_timer`) counts how long the window stays closed, not how long the peer is silent.
 
 use std::io;
 use std::pin::Pin;
@@ -18,15 +18,15 @@ sockopt_impl!(TcpInfo, GetOnly, libc::IPPROTO_TCP, libc::TCP_INFO, libc::tcp_inf
 /// So many packets may get lost.
 const UNANSWERED: u8 = 3;
 
-pub(super) struct Pulse {
+pub(super) struct PeerWatch {
     patience: Duration,
-    /// Bytes given to the socket when it was last looked at.
+    /// Bytes given to the socket until the last check.
     sent: u64,
-    /// The next look; none while nothing is under way, as keepalive looks then.
+    /// The next check; none while nothing is under way, as keepalive checks then.
     next: Option<Pin<Box<Sleep>>>,
 }
 
-impl Pulse {
+impl PeerWatch {
     pub fn new(patience: Duration) -> Self {
         Self { patience, sent: 0, next: None }
     }
@@ -64,8 +64,8 @@ impl Pulse {
     }
 }
 
-/// Whatever comes from the other end sets the probes back and the times anew (`tcp_ack`), and a reader that pauses
-/// answers each probe. Those come ever more rarely, so one lost answer means nothing.
+/// Any packet from the other end resets the probes and the times (`tcp_ack`), and a reader that pauses acknowledges
+/// each probe. Probes come ever more rarely, so one lost acknowledgement means nothing.
 fn is_gone(info: &libc::tcp_info, patience: Duration) -> bool {
     let heard = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
     info.tcpi_retransmits.saturating_add(info.tcpi_probes) >= UNANSWERED

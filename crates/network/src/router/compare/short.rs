@@ -9,21 +9,25 @@ use crate::router::Inner;
 use crate::router::direct::{DIRECT, Device};
 use crate::router::error::Error;
 use crate::router::loaded::Loaded;
-use crate::router::place::Place;
+use crate::router::place::RouterNetns;
 use crate::router::shortcuts::{self, Plan, Shortcuts};
 use crate::router::wanted::Wanted;
 
 impl State {
-    /// Our own changes beside the loaded elements, since there were `before`, are none of others.
-    fn count(&mut self, place: &Place, before: u32) {
+    /// Our own changes since `before`, other than to the loaded elements, must not count as changes by others.
+    fn count(&mut self, place: &RouterNetns, before: u32) {
         if let Some((generation, _)) = &mut self.loaded {
             let since = place.loads.load(Ordering::Relaxed).wrapping_sub(before);
             *generation = generation.wrapping_add(since);
         }
     }
 
-    /// Nothing is led to a cable any more that somebody deleted.
-    pub(super) async fn forget_cable(&mut self, place: &Place, cable: &str) -> Result<(), Error> {
+    /// Stops leading packets to a cable that another program deleted.
+    pub(super) async fn forget_cable(
+        &mut self,
+        place: &RouterNetns,
+        cable: &str,
+    ) -> Result<(), Error> {
         if !self.shortcuts.lead_to(cable) {
             return Ok(());
         }
@@ -70,7 +74,7 @@ impl Inner {
         Plan::of(wanted, &reached.unwrap_or_default())
     }
 
-    /// Who may be reached without a tunnel is asked from now on whether it is so.
+    /// Starts probing the peers that may be reachable without a tunnel.
     pub(super) async fn direct(&self, edge: &mut Loaded, wanted: &Wanted) -> Option<Device> {
         if !self.config.direct {
             if let Err(error) = Device::remove(self, edge).await {

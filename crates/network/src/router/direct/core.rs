@@ -1,16 +1,16 @@
 //! Which peers are reached directly, as a plain value: time, random numbers and frames come in, frames go out.
 //!
-//! *Flow.* While somebody is missing, a node says to all "here I am". Who hears that of a member that it does not
-//! reach asks it: one packet of UDP and one of TCP, full-sized, both to be returned within a second. After three
-//! answered questions in a row the peer is reached, and asked from time to time; after three missing ones it is not
-//! any more, and left alone until it is heard again.
+//! *Flow.* While a peer is missing, a node broadcasts "here I am". A node that receives this from a member that it does
+//! not reach sends it a question: one packet of UDP and one of TCP, full-sized, both to be returned within a second.
+//! After three answered questions in a row the peer is reached, and is asked from time to time; after three unanswered
+//! ones it is not reached any more, and is left alone until its next broadcast.
 //!
-//! *Guarantees.* Whoever answers got packets like those of tasks, and its own arrived. A node sends no more than
-//! [`QUESTIONS_PER_SECOND`], each of two packets, and returns as many as it gets of members, up to
-//! [`ANSWERS_PER_SECOND`] of each. Up to 50 peers that are cut off are known after 5 to 7 seconds.
+//! *Guarantees.* A peer that answers has received packets like those of tasks, and its own have arrived. A node sends
+//! no more than [`QUESTIONS_PER_SECOND`], each of two packets, and returns as many as it gets from members, up to
+//! [`ANSWERS_PER_SECOND`] for each. Up to 50 peers that are cut off are noticed after 5 to 7 seconds.
 //!
-//! *Why not ask everybody?* Switches send packets to an address that they never heard of to all their ports. Here
-//! only peers that were just heard are asked.
+//! *Why not ask every peer?* Switches flood packets for an unknown address to all their ports. So only peers whose
+//! packets have just arrived are asked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 
-use super::frame::{BROADCAST, End, Frame, Mac, Protocol, SMALLEST, Word};
+use super::frame::{BROADCAST, Frame, Mac, ProbeKind, Protocol, SMALLEST, Station};
 use super::mac_of;
 use crate::Subnet;
 
@@ -31,9 +31,9 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const PROOF_PAUSE: Duration = Duration::from_millis(400);
 /// Between questions to one that is, if there are few.
 const PERIOD: Duration = Duration::from_secs(2);
-/// After that many missing answers, whatever is heard.
+/// After that many missing answers, whatever is received.
 const REST: Duration = Duration::from_secs(8);
-/// Whether large packets still pass is asked that often.
+/// How often it is checked that large packets still pass.
 const LARGE_PERIOD: Duration = Duration::from_secs(20);
 const FIRST_CALL_PAUSE: Duration = Duration::from_secs(1);
 const CALL_PAUSE: Duration = Duration::from_secs(8);
@@ -54,19 +54,19 @@ pub struct Segment {
 }
 
 #[derive(Debug)]
-pub struct Core {
+pub struct Prober {
     segment: Segment,
     /// Each block by its first address, with the machine that has it: there may be thousands.
     owners: BTreeMap<Ipv4Addr, (Subnet, Ipv4Addr)>,
-    /// Each is changed by [`Core::update`] alone.
+    /// Each is changed by [`Prober::update`] alone.
     peers: BTreeMap<Ipv4Addr, Peer>,
-    /// Who is asked next, and whose answers will be late, each with the time: there may be thousands.
+    /// The peers by the time of their next question, and by the time their answer is late: there may be thousands.
     due: BTreeSet<(Instant, Ipv4Addr)>,
     late: BTreeSet<(Instant, Ipv4Addr)>,
     reached: BTreeSet<Ipv4Addr>,
     /// No question before.
     free: Instant,
-    /// When to say "here I am" if somebody is missing, and how long to wait then.
+    /// When to broadcast "here I am" if a peer is missing, and how long to wait then.
     call: Instant,
     call_pause: Duration,
 }
@@ -78,7 +78,7 @@ struct Peer {
     answered: u8,
     missing: u8,
     open: Option<Question>,
-    /// When it is asked next. None: after the open question, or once it is heard.
+    /// When it is asked next. None: after the open question, or after its next packet.
     next: Option<Instant>,
     rests_until: Option<Instant>,
     /// Until then small questions will do.
@@ -95,10 +95,10 @@ struct Question {
     missing: Vec<Protocol>,
 }
 
-impl Core {
+impl Prober {
     /// `kept`: peers that the kernel sends to directly already. They stay reached unless they do not answer.
     pub fn new(segment: Segment, kept: &BTreeSet<Ipv4Addr>, now: Instant) -> Self {
-        let mut core = Core {
+        let mut core = Prober {
             peers: segment.peers.keys().map(|ip| (*ip, Peer::default())).collect(),
             owners: owners(&segment),
             segment,
@@ -136,9 +136,9 @@ impl Core {
         self.segment = segment;
     }
 
-    /// The device does not carry anything: all begin anew.
+    /// The device carries nothing: all peers start over.
     pub fn lose(&mut self, now: Instant) {
-        *self = Core::new(self.segment.clone(), &BTreeSet::new(), now);
+        *self = Prober::new(self.segment.clone(), &BTreeSet::new(), now);
     }
 
     pub fn reached(&self) -> &BTreeSet<Ipv4Addr> {
@@ -166,7 +166,7 @@ impl Core {
         Some(changed)
     }
 
-    /// When there is something to do, unless something is heard before.
+    /// When there is something to do, unless a frame arrives before.
     pub fn wake(&self) -> Option<Instant> {
         if self.segment.blocks.is_empty() {
             return None;
@@ -192,7 +192,7 @@ impl Core {
         }
         let frames = if self.call <= now && self.is_somebody_missing() {
             self.call = now + self.call_pause;
-            // So that all nodes together say it no more often than one may ask.
+            // So that all nodes together broadcast no more often than one may ask.
             let turns = every(self.segment.peers.len());
             self.call_pause = (self.call_pause * 2).min(CALL_PAUSE.max(turns));
             vec![self.here(random)]
@@ -212,9 +212,9 @@ impl Core {
         let port = random.random_range(PORTS);
         Frame {
             from: self.end(random),
-            to: End { mac: BROADCAST, address: SocketAddrV4::new(Ipv4Addr::BROADCAST, port) },
+            to: Station { mac: BROADCAST, address: SocketAddrV4::new(Ipv4Addr::BROADCAST, port) },
             protocol: Protocol::Udp,
-            word: Word::Here,
+            kind: ProbeKind::Here,
             number: random.random(),
             length: SMALLEST,
         }
@@ -237,12 +237,12 @@ impl Core {
         let Some(length) = asked else { return Vec::new() };
         let frames = protocols.map(|protocol| Frame {
             from: self.end(random),
-            to: End {
+            to: Station {
                 mac: mac_of(ip),
                 address: SocketAddrV4::new(address, random.random_range(PORTS)),
             },
             protocol,
-            word: Word::Question,
+            kind: ProbeKind::Question,
             number,
             length,
         });
@@ -250,10 +250,10 @@ impl Core {
     }
 
     /// Where a packet of one of this node's tasks might come from.
-    fn end(&self, random: &mut impl Rng) -> End {
+    fn end(&self, random: &mut impl Rng) -> Station {
         let address = any_of(&self.segment.blocks, random).unwrap_or(Ipv4Addr::UNSPECIFIED);
         let port = random.random_range(PORTS);
-        End { mac: self.segment.card, address: SocketAddrV4::new(address, port) }
+        Station { mac: self.segment.card, address: SocketAddrV4::new(address, port) }
     }
 
     /// The machine whose tasks may have this address.
@@ -262,19 +262,19 @@ impl Core {
         block.contains(address).then_some(*machine)
     }
 
-    /// Takes what arrived, and answers what to return.
-    pub fn hear(&mut self, frame: &Frame, now: Instant) -> Option<Frame> {
+    /// Handles a frame that arrived, and returns the frame to send back.
+    pub fn receive(&mut self, frame: &Frame, now: Instant) -> Option<Frame> {
         let ip = self.owner(*frame.from.address.ip())?;
         let period = PERIOD.max(2 * every(self.peers.len()));
         let is_here = |block: &Subnet| block.contains(*frame.to.address.ip());
-        // Of others the kernel takes no packets: some bonds have one address for each of their cards.
+        // The kernel accepts no packets from others: some bonds have one address for each of their cards.
         let is_for_us =
             frame.to.mac == self.segment.card && self.segment.blocks.iter().any(is_here);
-        match frame.word {
-            Word::Here if frame.to.mac == BROADCAST => {
+        match frame.kind {
+            ProbeKind::Here if frame.to.mac == BROADCAST => {
                 self.update(ip, |peer| peer.is_heard(now));
             }
-            Word::Question if is_for_us => {
+            ProbeKind::Question if is_for_us => {
                 let may_ask = self.update(ip, |peer| {
                     peer.is_heard(now);
                     peer.may_ask(now)
@@ -282,7 +282,7 @@ impl Core {
                 let answer = || frame.answer(self.segment.card, mac_of(ip));
                 return may_ask?.then(answer);
             }
-            Word::Answer if is_for_us => {
+            ProbeKind::Answer if is_for_us => {
                 self.update(ip, |peer| peer.take(frame, now, period));
             }
             _ => {}
@@ -350,7 +350,7 @@ fn owners(segment: &Segment) -> BTreeMap<Ipv4Addr, (Subnet, Ipv4Addr)> {
     segment.peers.iter().flat_map(each).collect()
 }
 
-/// Those that programs connect from.
+/// The ports that programs connect from.
 const PORTS: std::ops::Range<u16> = 32768..61000;
 
 /// How long that many questions take.

@@ -1,7 +1,8 @@
 //! Where the direct way meets the network card: the machine's rules that pass packets from one to the other.
 //!
-//! What leaves gets both machines' hardware addresses from the kernel, so switches see one on each card. What
-//! arrives for tasks here never enters the machine's IP. People look with `nft list table netdev cluster_router`.
+//! Outgoing packets get both machines' hardware addresses from the kernel, so switches see one on each card. Incoming
+//! packets for tasks here never enter the machine's IP stack. To inspect the rules, run `nft list table netdev
+//! cluster_router`.
 
 use std::net::Ipv4Addr;
 
@@ -13,7 +14,7 @@ pub fn table(name: &str) -> Table {
     Table { family: "netdev", name: name.to_owned() }
 }
 
-/// Between `cable`, which leads to the router, and the card. The router itself judges whose packets it takes.
+/// Between `cable`, which leads to the router, and the card. The router itself decides whose packets it accepts.
 pub fn rules(table: &Table, cable: &str, card: &Card, segment: &Segment) -> String {
     let Card { index, name: card, .. } = card;
     let machines = elements(segment.peers.keys().map(|peer| format!("{} : {peer}", shown(*peer))));

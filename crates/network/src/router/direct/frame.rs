@@ -1,12 +1,12 @@
 //! What probes look like: packets as tasks send them, so that whatever stops those stops these too.
 //!
-//! The kernel counts a hop where they leave the router, so they arrive with one left, and nobody passes them on. The
-//! first bytes of what they carry tell them from others:
+//! The kernel counts a hop where they leave the router, so they arrive with one left, and are never forwarded. The
+//! first bytes of their payload distinguish them from other packets:
 //!
 //! | bytes | |
 //! | --- | --- |
 //! | 7 | `cluster` |
-//! | 1 | what it says: 1 here I am, 2 a question, 3 the answer |
+//! | 1 | its kind: 1 here I am, 2 a question, 3 the answer |
 //! | 8 | the number of the question |
 
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -27,7 +27,7 @@ const IPV4: [u8; 2] = [0x08, 0x00];
 /// IPv4 with a header of 20 bytes.
 const PLAIN_HEADER: u8 = 0x45;
 const DO_NOT_FRAGMENT: [u8; 2] = [0x40, 0];
-/// Those that are for all machines pass uncounted.
+/// Broadcasts pass without a hop being counted.
 const LAST_HOP: u8 = 1;
 /// A header of 20 bytes, of a segment with data in the middle of a connection.
 const SEGMENT: [u8; 2] = [0x50, 0x18];
@@ -39,24 +39,24 @@ pub enum Protocol {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Word {
+pub enum ProbeKind {
     Here = 1,
     Question = 2,
     Answer = 3,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct End {
+pub struct Station {
     pub mac: Mac,
     pub address: SocketAddrV4,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    pub from: End,
-    pub to: End,
+    pub from: Station,
+    pub to: Station,
     pub protocol: Protocol,
-    pub word: Word,
+    pub kind: ProbeKind,
     pub number: u64,
     /// Of the whole IP packet.
     pub length: u16,
@@ -81,9 +81,9 @@ impl Protocol {
 impl Frame {
     /// The same back to where it came from, as long as it was, with these hardware addresses.
     pub fn answer(&self, from: Mac, to: Mac) -> Self {
-        let from = End { mac: from, ..self.to };
-        let to = End { mac: to, ..self.from };
-        Frame { from, to, word: Word::Answer, ..self.clone() }
+        let from = Station { mac: from, ..self.to };
+        let to = Station { mac: to, ..self.from };
+        Frame { from, to, kind: ProbeKind::Answer, ..self.clone() }
     }
 
     pub fn bytes(&self) -> Vec<u8> {
@@ -120,12 +120,12 @@ impl Frame {
             }
         };
         bytes.extend(MARK);
-        bytes.push(self.word as u8);
+        bytes.push(self.kind as u8);
         bytes.extend(self.number.to_be_bytes());
         bytes.resize(ETHERNET + usize::from(length), 0);
         let addresses = sum(0, &bytes[ETHERNET + 12..ETHERNET + IP]);
         let start = sum(addresses, &[[0, self.protocol.number()], rest.to_be_bytes()].concat());
-        // Nought would mean that there is none.
+        // Zero would mean that there is no checksum.
         let checksum = match !sum(start, &bytes[ETHERNET + IP..]) {
             0 => 0xffff,
             checksum => checksum,
@@ -150,17 +150,17 @@ impl Frame {
         let protocol = [Protocol::Udp, Protocol::Tcp];
         let protocol = protocol.into_iter().find(|protocol| protocol.number() == header[9])?;
         let cargo = rest.get(protocol.header()..)?.strip_prefix(MARK)?;
-        let (word, cargo) = cargo.split_first()?;
-        let words = [Word::Here, Word::Question, Word::Answer];
-        let word = words.into_iter().find(|known| *known as u8 == *word)?;
+        let (kind, cargo) = cargo.split_first()?;
+        let words = [ProbeKind::Here, ProbeKind::Question, ProbeKind::Answer];
+        let kind = words.into_iter().find(|known| *known as u8 == *kind)?;
         let end = |mac, ip, port| {
             let ip = Ipv4Addr::from(array::<4>(header, ip)?);
             let port = u16::from_be_bytes(array(rest, port)?);
-            Some(End { mac: array(ethernet, mac)?, address: SocketAddrV4::new(ip, port) })
+            Some(Station { mac: array(ethernet, mac)?, address: SocketAddrV4::new(ip, port) })
         };
         let (from, to) = (end(6, 12, 0)?, end(0, 16, 2)?);
         let number = u64::from_be_bytes(array(cargo, 0)?);
-        is_plain.then_some(Frame { from, to, protocol, word, number, length })
+        is_plain.then_some(Frame { from, to, protocol, kind, number, length })
     }
 }
 
@@ -172,7 +172,7 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 fn sum(start: u16, bytes: &[u8]) -> u16 {
     let words = bytes
         .chunks(2)
-        .map(|word| u32::from(word[0]) << 8 | u32::from(word.get(1).copied().unwrap_or_default()));
+        .map(|kind| u32::from(kind[0]) << 8 | u32::from(kind.get(1).copied().unwrap_or_default()));
     let mut sum = u32::from(start) + words.sum::<u32>();
     while let carry @ 1.. = sum >> 16 {
         sum = (sum & 0xffff) + carry;
@@ -185,12 +185,19 @@ mod tests {
     use super::*;
 
     fn frame(protocol: Protocol, length: u16) -> Frame {
-        let end = |last: u8| End {
+        let end = |last: u8| Station {
             mac: [0x02, 0x44, 192, 0, 2, last],
             address: SocketAddrV4::new([10, 1, last, 7].into(), 40_000 + u16::from(last)),
         };
         let (from, to) = (end(1), end(2));
-        Frame { from, to, protocol, word: Word::Question, number: 0x0123_4567_89ab_cdef, length }
+        Frame {
+            from,
+            to,
+            protocol,
+            kind: ProbeKind::Question,
+            number: 0x0123_4567_89ab_cdef,
+            length,
+        }
     }
 
     #[test]

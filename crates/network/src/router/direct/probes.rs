@@ -1,4 +1,4 @@
-//! The socket behind the questions and answers of [`Core`].
+//! The socket behind the questions and answers of [`Prober`].
 //!
 //! It sees what arrives at `direct` before any packet filter does, and nothing of what is sent there.
 
@@ -19,7 +19,7 @@ use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 use tokio::sync::{Notify, watch};
 
-use super::core::Core;
+use super::core::Prober;
 use super::frame::Frame;
 use super::{DIRECT, Device};
 use crate::kernel::netns;
@@ -39,13 +39,13 @@ pub struct Probes {
 #[derive(Debug, Default)]
 struct Shared {
     /// With the number of the device that it is about.
-    core: Mutex<Option<(u32, Core)>>,
+    core: Mutex<Option<(u32, Prober)>>,
     changed: Notify,
     reached: watch::Sender<BTreeSet<Ipv4Addr>>,
 }
 
 impl Probes {
-    /// In the router's namespace. Asks nobody yet.
+    /// Called in the router's namespace. Sends no probes yet.
     pub fn begin(router: OwnedFd) -> Self {
         let shared = Arc::new(Shared::default());
         let task = tokio::spawn(run(router, shared.clone()));
@@ -64,11 +64,11 @@ impl Probes {
                     core.change(segment, now);
                     (index, core)
                 }
-                None if !device.is_new => (device.index, Core::new(segment, reached, now)),
-                _ => (device.index, Core::new(segment, &BTreeSet::new(), now)),
+                None if !device.is_new => (device.index, Prober::new(segment, reached, now)),
+                _ => (device.index, Prober::new(segment, &BTreeSet::new(), now)),
             }
         });
-        self.shared.tell(core);
+        self.shared.publish(core);
         self.shared.changed.notify_one();
     }
 
@@ -85,7 +85,7 @@ impl Drop for Probes {
 }
 
 impl Shared {
-    fn core(&self) -> MutexGuard<'_, Option<(u32, Core)>> {
+    fn core(&self) -> MutexGuard<'_, Option<(u32, Prober)>> {
         lock(&self.core)
     }
 
@@ -93,8 +93,8 @@ impl Shared {
         self.core().as_ref().map(|(index, _)| *index)
     }
 
-    /// Still under the lock, so that the last word is the latest.
-    fn tell(&self, core: MutexGuard<'_, Option<(u32, Core)>>) {
+    /// Still under the lock, so that the last value sent is the newest.
+    fn publish(&self, core: MutexGuard<'_, Option<(u32, Prober)>>) {
         let nobody = BTreeSet::new();
         let reached = core.as_ref().map_or(&nobody, |(_, core)| core.reached());
         self.reached.send_if_modified(|told| {
@@ -114,25 +114,25 @@ impl Shared {
         let Some((_, asking)) = core.as_mut() else { return Default::default() };
         let frames = asking.speak(Instant::now(), &mut rand::rng());
         let wake = asking.wake();
-        self.tell(core);
+        self.publish(core);
         (frames, wake)
     }
 
-    fn hear(&self, bytes: &[u8]) -> Option<Frame> {
+    fn receive(&self, bytes: &[u8]) -> Option<Frame> {
         let frame = Frame::read(bytes)?;
         let mut core = self.core();
-        let answer = core.as_mut()?.1.hear(&frame, Instant::now());
-        self.tell(core);
+        let answer = core.as_mut()?.1.receive(&frame, Instant::now());
+        self.publish(core);
         answer
     }
 
-    /// Nobody is reached through a device that is gone or down.
+    /// No peer is reached through a device that is gone or down.
     fn lose(&self, index: u32) {
         let mut core = self.core();
         if let Some((_, core)) = core.as_mut().filter(|(known, _)| *known == index) {
             core.lose(Instant::now());
         }
-        self.tell(core);
+        self.publish(core);
     }
 }
 
@@ -169,8 +169,8 @@ async fn serve(socket: &UnixDatagram, index: u32, shared: &Shared) -> io::Result
             }
         };
         tokio::select! {
-            heard = socket.recv(&mut buffer) => {
-                if let Some(answer) = shared.hear(&buffer[..heard?]) {
+            received = socket.recv(&mut buffer) => {
+                if let Some(answer) = shared.receive(&buffer[..received?]) {
                     send(socket, &answer).await?;
                 }
             }
@@ -228,7 +228,7 @@ nix::setsockopt_impl!(
     sockopt::SetBool
 );
 
-/// IPv4 that lives for one hop: nearly all packets of tasks are let go after two steps.
+/// IPv4 with one hop left: nearly all packets of tasks are skipped after two instructions.
 const FILTER: [SockFilter; 6] = [
     SockFilter::new(LOAD_BYTE, 0, 0, 22),
     SockFilter::new(IS_EQUAL, 0, 3, 1),

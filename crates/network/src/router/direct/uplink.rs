@@ -20,7 +20,7 @@ pub enum Objection {
     PointToPoint(String),
 }
 
-/// The hardware address of the card with this number and all of these addresses, unless something speaks against it.
+/// The hardware address of the card with this number and all of these addresses, unless the card must not be used.
 /// Whether packets pass is for probes to find out.
 pub fn judge(card: &Card, addresses: &[Ipv4Addr]) -> Result<Mac, Objection> {
     if let Some(public) = addresses.iter().find(|address| is_public(**address)) {
@@ -36,7 +36,7 @@ fn is_public(ip: Ipv4Addr) -> bool {
     !(ip.is_private() || ip.is_link_local() || ip.is_documentation() || is_shared)
 }
 
-/// The routes of a machine, as far as they tell who is on the network of one card.
+/// The routes of a machine, as far as they show which machines are on the network of one card.
 #[derive(Debug)]
 pub struct Routes(Vec<(Prefix, bool)>);
 
@@ -53,7 +53,7 @@ impl Routes {
         let routes = routes.into_iter().filter(|(prefix, _)| matters(prefix));
         let mut routes: Vec<(Prefix, bool)> =
             routes.map(|(prefix, device)| (prefix, device == Some(card))).collect();
-        // Of two equal ones nobody knows which is taken, so the one that leads elsewhere comes first.
+        // It is unknown which of two equal routes is taken, so the one that leads elsewhere comes first.
         routes.sort_by_key(|((_, length), is_near)| (std::cmp::Reverse(*length), *is_near));
         Routes(routes)
     }

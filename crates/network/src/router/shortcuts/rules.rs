@@ -1,7 +1,7 @@
-//! The words of the short filter.
+//! The rules of the short filter.
 //!
-//! It lets nothing through that the long one forbids, and knows nothing of connections. So whoever begins one, or
-//! answers for the first time, goes the long way, as does all that the long one translates on this node.
+//! It lets nothing through that the long one forbids, and knows nothing of connections. So the first packet of a
+//! connection and its first reply go the long way, as does all that the long one translates on this node.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -13,13 +13,13 @@ use crate::router::direct::DIRECT;
 use crate::router::{TRANSLATED_MARK, TUNNEL};
 
 const MASK: Ipv4Addr = Ipv4Addr::from_bits(plan::MASK);
-/// Datagrams with fewer steps left ask for the way itself.
+/// Datagrams with fewer hops left are probes of the route itself.
 const STEPS: u8 = 8;
 
-/// What there is whatever the tasks are. What arrives can be let through only where translated packets that leave can
+/// The part that does not depend on tasks. Incoming packets can be let through only where translated outgoing ones can
 /// be noted.
 pub fn frame(with_arrivals: bool, has_direct: bool) -> String {
-    // Who asks for the way itself is answered the long way.
+    // Probes of the route itself go the long way.
     let near = "ip ttl > 1 ip daddr vmap @near";
     let arrival = if with_arrivals { near } else { "" };
     let translated = |device: &str| {

@@ -233,7 +233,10 @@ fn the_device_is_as_it_shall_be_or_not_there() {
         let resize = |mtu| sh(&format!("nsenter --net={home} ip link set eth0 mtu {mtu}"));
         resize(1400);
         let error = keep(&world, 1, &wanted).await.unwrap_err();
-        assert!(matches!(error, Unavailable::Smaller { mtu: 1400, told: 1500, .. }), "{error}");
+        assert!(
+            matches!(error, Unavailable::Smaller { mtu: 1400, announced: 1500, .. }),
+            "{error}"
+        );
         resize(1500);
         assert!(keep(&world, 1, &wanted).await.unwrap().is_new);
         wanted.nodes.get_mut("n2").unwrap().mtu = 1400;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::IpAddr;
 
-use cluster_network::survey::{self, Entrance, LocalRoute, Obstacle, Ports, Trial, Way};
+use cluster_network::survey::{self, Entrance, LocalRoute, Obstacle, Ports, Purpose, Trial};
 use cluster_network::{BridgeConfig, RouterConfig};
 use nix::unistd::{AccessFlags, access};
 
@@ -84,7 +84,7 @@ pub(super) async fn obstacles(options: &Options) -> Result<Vec<Obstacle>, String
         }
     }
     let found = survey::obstacles(&devices, uplink, &entrance).await?;
-    let counts = |way: Way| matches!(way, Way::Ports(_)) || options.role == Role::Worker;
+    let counts = |way: Purpose| matches!(way, Purpose::Ports(_)) || options.role == Role::Worker;
     Ok(found.into_iter().filter(|obstacle| counts(obstacle.way)).collect())
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster_network::survey::{Obstacle, Protocol, Way};
+use cluster_network::survey::{Obstacle, Protocol, Purpose};
 
 use crate::preflight::facts::{ClockRead, Facts, PortState};
 use crate::preflight::{Level, Role};
@@ -161,7 +161,7 @@ pub(super) fn open_port(facts: &Facts) -> Option<Verdict> {
     let port = facts.port.number;
     // Without nft nothing can be said; workers are told to install it.
     let all = facts.obstacles.as_ref().ok()?.iter();
-    let is_tcp = |way| matches!(way, Way::Ports(ports) if ports.protocol == Protocol::Tcp);
+    let is_tcp = |way| matches!(way, Purpose::Ports(ports) if ports.protocol == Protocol::Tcp);
     let closed: Vec<&Obstacle> = all.filter(|obstacle| is_tcp(obstacle.way)).collect();
     if closed.is_empty() {
         return ok(format!("no packet filter here closes {port}"));
@@ -407,7 +407,7 @@ mod tests {
     fn a_port_that_a_filter_closes_is_told_with_the_command_that_opens_it() {
         let found = spoiled(Role::Manager, "open-port", |f| {
             f.obstacles = Ok(vec![Obstacle {
-                way: Way::Ports(Ports::tcp(7100)),
+                way: Purpose::Ports(Ports::tcp(7100)),
                 place: "inet firewalld filter_INPUT".into(),
                 remedy: "`firewall-cmd --add-port=7100/tcp`".into(),
                 is_ours_to_clear: false,

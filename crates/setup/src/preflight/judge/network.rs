@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use cluster_network::survey::{Obstacle, Protocol, Way, conflicts};
+use cluster_network::survey::{Obstacle, Protocol, Purpose, conflicts};
 
 use crate::preflight::Level;
 use crate::preflight::facts::{Facts, PortState};
@@ -93,7 +93,7 @@ pub(super) fn reverse_path(facts: &Facts) -> Option<Verdict> {
 
 pub(super) fn forward_policy(facts: &Facts) -> Option<Verdict> {
     let worker = facts.worker.as_ref()?;
-    let found = match obstacles(facts, &[Way::Out, Way::Back]) {
+    let found = match obstacles(facts, &[Purpose::Out, Purpose::Back]) {
         Ok(found) => found,
         // No nft: another check says so.
         Err(error) => return ok(format!("not looked at: {error}")),
@@ -115,7 +115,7 @@ pub(super) fn forward_policy(facts: &Facts) -> Option<Verdict> {
 pub(super) fn host_ports(facts: &Facts) -> Option<Verdict> {
     facts.worker.as_ref()?;
     // What cannot be looked at is said above.
-    let found = obstacles(facts, &[Way::Here]).ok()?;
+    let found = obstacles(facts, &[Purpose::Here]).ok()?;
     if found.is_empty() || (found.iter().all(|o| o.is_ours_to_clear) && !runs(facts)) {
         return ok("open to containers here");
     }
@@ -129,7 +129,7 @@ pub(super) fn tunnel_ports(facts: &Facts) -> Option<Verdict> {
     let all = facts.obstacles.as_ref().ok()?.iter();
     let (seen, closed): (Vec<String>, Vec<&Obstacle>) = all
         .filter_map(|obstacle| match obstacle.way {
-            Way::Ports(ports) if ports.protocol == Protocol::Udp => {
+            Purpose::Ports(ports) if ports.protocol == Protocol::Udp => {
                 Some((format!("{ports} in {}", obstacle.place), obstacle))
             }
             _ => None,
@@ -147,7 +147,7 @@ fn runs(facts: &Facts) -> bool {
         PortState::Taken(Some(process)) if process.command == facts.role.program())
 }
 
-fn obstacles<'a>(facts: &'a Facts, ways: &[Way]) -> Result<Vec<&'a Obstacle>, &'a String> {
+fn obstacles<'a>(facts: &'a Facts, ways: &[Purpose]) -> Result<Vec<&'a Obstacle>, &'a String> {
     let all = facts.obstacles.as_ref()?.iter();
     Ok(all.filter(|obstacle| ways.contains(&obstacle.way)).collect())
 }
@@ -302,7 +302,7 @@ mod tests {
         assert_eq!((strict(1), strict(2)), (Level::Ok, Level::Warn));
     }
 
-    fn obstacle(way: Way, is_ours_to_clear: bool) -> Obstacle {
+    fn obstacle(way: Purpose, is_ours_to_clear: bool) -> Obstacle {
         let place = "ip filter FORWARD".to_owned();
         Obstacle { way, place, remedy: "`open it`".into(), is_ours_to_clear }
     }
@@ -315,7 +315,7 @@ mod tests {
                 facts.port.state = state;
             })
         };
-        for (name, way) in [("forward-policy", Way::Out), ("host-ports", Way::Here)] {
+        for (name, way) in [("forward-policy", Purpose::Out), ("host-ports", Purpose::Here)] {
             let closed = found(name, way, false, PortState::Free);
             assert_eq!((closed.level, closed.fix.as_str()), (Level::Degraded, "`open it`"));
             assert!(closed.seen.contains("ip filter FORWARD"));
@@ -333,7 +333,7 @@ mod tests {
     fn closed_tunnels_are_told_with_their_ports_and_the_command() {
         let found = |ports| {
             spoiled(Role::Worker, "tunnel-ports", |facts| {
-                facts.obstacles = Ok(vec![obstacle(Way::Ports(ports), false)]);
+                facts.obstacles = Ok(vec![obstacle(Purpose::Ports(ports), false)]);
             })
         };
         let closed = found(Ports::udp(7102, 7103));

@@ -40,7 +40,7 @@ struct Switch {
     begin: Instant,
     now: Instant,
     random: StdRng,
-    nodes: BTreeMap<Ipv4Addr, Core>,
+    nodes: BTreeMap<Ipv4Addr, Prober>,
     /// Everything that was sent, and when.
     sent: Vec<(Duration, Frame)>,
     passes: fn(&Frame) -> bool,
@@ -49,7 +49,7 @@ struct Switch {
 impl Switch {
     fn new(nodes: u16) -> Self {
         let begin = Instant::now();
-        let core = |own| Core::new(segment(own, nodes), &BTreeSet::new(), begin);
+        let core = |own| Prober::new(segment(own, nodes), &BTreeSet::new(), begin);
         Switch {
             begin,
             now: begin,
@@ -65,7 +65,7 @@ impl Switch {
         let begin = self.now;
         while !is_done(self) {
             assert!(self.now - begin < patience, "still not after {patience:?}");
-            let wakes = self.nodes.values().filter_map(Core::wake);
+            let wakes = self.nodes.values().filter_map(Prober::wake);
             self.now = wakes.min().unwrap_or(self.now + SECOND).max(self.now + MS);
             let mut frames = Vec::new();
             for node in self.nodes.values_mut() {
@@ -79,7 +79,7 @@ impl Switch {
                 let from = machine_of(frame.from.mac);
                 for (ip, node) in &mut self.nodes {
                     if Some(*ip) != from && [mac_of(*ip), BROADCAST].contains(&frame.to.mac) {
-                        frames.extend(node.hear(&frame, self.now));
+                        frames.extend(node.receive(&frame, self.now));
                     }
                 }
             }
@@ -105,7 +105,7 @@ impl Switch {
         let asked = |own: Ipv4Addr| -> Vec<Duration> {
             let own = self.sent.iter().filter(|(_, frame)| {
                 frame.from.mac == mac_of(own)
-                    && frame.word != Word::Answer
+                    && frame.kind != ProbeKind::Answer
                     && frame.protocol == Protocol::Udp
             });
             own.map(|(at, _)| *at).collect()
@@ -134,7 +134,7 @@ fn two_machines_reach_each_other_after_three_large_answers() {
     switch.sent.clear();
     switch.pass(18 * SECOND);
     assert!(switch.sent.iter().all(|(_, frame)| frame.length == SMALLEST));
-    assert!(switch.sent.iter().all(|(_, frame)| frame.word != Word::Here));
+    assert!(switch.sent.iter().all(|(_, frame)| frame.kind != ProbeKind::Here));
     switch.pass(7 * SECOND);
     assert!(switch.sent.iter().any(|(_, frame)| frame.length == 1500));
 }
@@ -158,7 +158,7 @@ fn a_cut_is_known_within_seven_seconds_and_healed_later() {
     let mut switch = Switch::new(2);
     let cuts: [fn(&Frame) -> bool; 4] = [
         |_| false,
-        |frame| frame.word != Word::Answer,
+        |frame| frame.kind != ProbeKind::Answer,
         |frame| frame.protocol == Protocol::Tcp,
         |frame| frame.from.mac != mac_of(machine(1)),
     ];
@@ -203,7 +203,7 @@ fn who_never_speaks_is_never_asked() {
     assert_eq!([switch.reached(1), switch.reached(2)], [1, 1]);
     let to_it = switch.sent.iter().filter(|(_, frame)| frame.to.mac == mac_of(machine(3)));
     assert_eq!(to_it.count(), 0);
-    let calls = switch.sent.iter().filter(|(_, frame)| frame.word == Word::Here).count();
+    let calls = switch.sent.iter().filter(|(_, frame)| frame.kind == ProbeKind::Here).count();
     assert!((16..=24).contains(&calls), "{calls}");
 }
 
@@ -218,7 +218,7 @@ fn five_hundred_peers_stay_within_the_bound() {
     for (number, peer) in &mut switch.nodes {
         let call = peer.here(&mut switch.random);
         assert_eq!(machine_of(call.from.mac), Some(*number));
-        assert_eq!(node.hear(&call, begin), None);
+        assert_eq!(node.receive(&call, begin), None);
     }
     let mut now = begin;
     let mut all_at = None;
@@ -226,9 +226,11 @@ fn five_hundred_peers_stay_within_the_bound() {
         for question in node.speak(now, &mut switch.random) {
             asked += 1;
             let to = machine_of(question.to.mac).unwrap_or(first);
-            if let Some(answer) = switch.nodes.get_mut(&to).and_then(|to| to.hear(&question, now)) {
+            if let Some(answer) =
+                switch.nodes.get_mut(&to).and_then(|to| to.receive(&question, now))
+            {
                 assert_eq!(answer.length, question.length);
-                node.hear(&answer, now);
+                node.receive(&answer, now);
             }
         }
         if all_at.is_none() && node.reached().len() == 500 {
@@ -246,13 +248,16 @@ fn five_hundred_peers_stay_within_the_bound() {
 fn strangers_and_forged_senders_get_no_answer() {
     let now = Instant::now();
     let mut random = StdRng::seed_from_u64(1);
-    let mut core = Core::new(segment(1, 2), &BTreeSet::new(), now);
-    let mut peer = Core::new(segment(2, 2), &BTreeSet::new(), now);
-    peer.hear(&core.here(&mut random), now);
+    let mut core = Prober::new(segment(1, 2), &BTreeSet::new(), now);
+    let mut peer = Prober::new(segment(2, 2), &BTreeSet::new(), now);
+    peer.receive(&core.here(&mut random), now);
     peer.call += SECOND;
     let question = peer.speak(now, &mut random).remove(0);
-    let answer = core.hear(&question, now).unwrap();
-    assert_eq!((answer.word, answer.number, answer.length), (Word::Answer, question.number, 1500));
+    let answer = core.receive(&question, now).unwrap();
+    assert_eq!(
+        (answer.kind, answer.number, answer.length),
+        (ProbeKind::Answer, question.number, 1500)
+    );
 
     let change = |change: fn(&mut Frame)| {
         let mut other = question.clone();
@@ -265,15 +270,15 @@ fn strangers_and_forged_senders_get_no_answer() {
         change(|frame| frame.to.address.set_ip(block(2).nth(2))),
         change(|frame| frame.to.mac = BROADCAST),
         change(|frame| frame.to.mac = [2; 6]),
-        change(|frame| frame.word = Word::Answer),
-        change(|frame| frame.word = Word::Here),
+        change(|frame| frame.kind = ProbeKind::Answer),
+        change(|frame| frame.kind = ProbeKind::Here),
     ] {
-        assert_eq!(core.hear(&other, now), None, "{other:?}");
+        assert_eq!(core.receive(&other, now), None, "{other:?}");
     }
     // Nor does a member get more than its share.
-    let answered = (0..1000).filter(|_| core.hear(&question, now).is_some()).count();
+    let answered = (0..1000).filter(|_| core.receive(&question, now).is_some()).count();
     assert_eq!(answered, usize::from(ANSWERS_PER_SECOND) - 1);
-    assert!(core.hear(&question, now + SECOND).is_some());
+    assert!(core.receive(&question, now + SECOND).is_some());
 }
 
 #[test]
@@ -281,13 +286,13 @@ fn an_answer_to_another_question_counts_for_nothing() {
     let now = Instant::now();
     let mut random = StdRng::seed_from_u64(1);
     let reached = BTreeSet::from([machine(2)]);
-    let mut core = Core::new(segment(1, 2), &reached, now);
+    let mut core = Prober::new(segment(1, 2), &reached, now);
     for second in 0..3 {
         let now = now + second * SECOND;
         for question in core.speak(now, &mut random) {
             let mut guess = question.answer(question.to.mac, question.from.mac);
             guess.number ^= 1;
-            core.hear(&guess, now);
+            core.receive(&guess, now);
         }
     }
     core.speak(now + 3 * SECOND, &mut random);
@@ -300,7 +305,7 @@ fn a_successor_keeps_who_still_answers() {
     switch.until(5 * SECOND, |switch| switch.all_reach(2));
     let reached = switch.nodes[&machine(1)].reached().clone();
     switch.nodes.remove(&machine(3));
-    let successor = Core::new(segment(1, 3), &reached, switch.now);
+    let successor = Prober::new(segment(1, 3), &reached, switch.now);
     assert_eq!(*successor.reached(), reached);
     switch.nodes.insert(machine(1), successor);
     let end = switch.now + 10 * SECOND;

@@ -19,7 +19,7 @@ const BEGINNING: usize = 16 << 10;
 /// Then others have their turn.
 const TURN: u64 = 1 << 20;
 
-pub(super) struct Way {
+pub(super) struct Direction {
     /// Bytes taken from the one end and given to the other.
     pub carried: u64,
     /// What lies between `start` and `end` was read and not written yet. There is no room while there is nothing.
@@ -47,7 +47,7 @@ enum State {
     Done,
 }
 
-impl Way {
+impl Direction {
     pub fn new() -> Self {
         Self {
             carried: 0,
@@ -106,7 +106,7 @@ impl Way {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes what has come, as long as there is room. If nothing has, `from` wakes when it does.
+    /// Reads what has arrived, as long as there is room. If nothing has, `from` wakes the task when it does.
     fn read<From: End, To: End>(&mut self, context: &mut Context<'_>, from: &mut From) {
         let mut room = self.room.take().unwrap_or_else(Room::take);
         let may_pass = From::IS_PLAIN && To::IS_PLAIN && !self.lacks_pipe;
@@ -210,7 +210,7 @@ mod tests {
         let (mut sender, mut from) = duplex(all as usize);
         sender.write_all(&vec![7; all as usize]).await.unwrap();
         let (mut to, _receiver) = duplex(all as usize);
-        let mut way = Way::new();
+        let mut way = Direction::new();
         let mut turns = Vec::new();
         while way.carried < all {
             poll_fn(|context| {
@@ -229,7 +229,7 @@ mod tests {
     async fn what_came_before_an_error_arrives() {
         let mut from = join((&b"last words"[..]).chain(Broken), sink());
         let mut to = join(empty(), BufWriter::new(Vec::new()));
-        let mut way = Way::new();
+        let mut way = Direction::new();
         let error = poll_fn(|context| way.poll(context, &mut from, &mut to)).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
         assert_eq!(to.writer().get_ref(), b"last words");
