@@ -16,7 +16,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 /// Where journald listens.
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
-/// In front of our fields, so that none is taken for one of the journal's own.
+/// In front of our fields, so that none is mistaken for one of the journal's own.
 const PREFIX: &str = "CLUSTER_";
 /// The journal's own bound on the names of fields.
 const NAME_MAX: usize = 64;
@@ -50,7 +50,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Journal {
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
-        // What it happened in says on what.
+        // The enclosing spans name the object.
         for span in context.event_scope(event).into_iter().flatten() {
             if let Some(of_span) = span.extensions().get::<Fields>() {
                 fields.text.push_str(&of_span.text);
@@ -65,13 +65,13 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Journal {
         put(&mut entry, "CLUSTER_TARGET", metadata.target());
         entry.extend(fields.encoded);
         if let Err(error) = self.socket.send(&entry) {
-            // Nothing is left to tell it to, if this fails too.
+            // If this fails too, there is nowhere left to report it.
             let _ = writeln!(io::stderr(), "{}{} (journal: {error})", fields.message, fields.text);
         }
     }
 }
 
-/// As syslog counts.
+/// The priority as syslog numbers it.
 pub(super) fn priority(level: Level) -> &'static str {
     match level {
         Level::ERROR => "3",
@@ -123,7 +123,7 @@ impl Visit for Fields {
     }
 }
 
-/// One field in the journal's form. A value of several lines goes with its length.
+/// One field in the journal's form. A value of several lines is sent with its length.
 fn put(entry: &mut Vec<u8>, name: &str, value: &str) {
     let mut ends = (0..=VALUE_MAX.min(value.len())).rev();
     let end = ends.find(|end| value.is_char_boundary(*end)).unwrap_or_default();
@@ -151,15 +151,15 @@ mod tests {
     #[error("writing the log")]
     struct Outer(#[source] io::Error);
 
-    /// What journald would get.
-    fn sent(tell: impl FnOnce()) -> String {
+    /// What journald would receive.
+    fn sent(log: impl FnOnce()) -> String {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("journal");
         let journald = UnixDatagram::bind(&path).unwrap();
         journald.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let journal = Journal::connect(&path).unwrap();
         let subscriber = tracing_subscriber::registry().with(journal);
-        tracing::subscriber::with_default(subscriber, tell);
+        tracing::subscriber::with_default(subscriber, log);
         let mut bytes = vec![0; 1 << 20];
         let count = journald.recv(&mut bytes).unwrap();
         String::from_utf8(bytes[..count].to_vec()).unwrap()
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_has_the_fields_of_what_it_happened_in() {
+    fn an_event_has_the_fields_of_its_spans() {
         let entry = sent(|| {
             let span = tracing::info_span!("task", task_id = "t2");
             span.in_scope(|| tracing::info!(attempt = 1, "started"));

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::embedded::control::encode;
 use crate::embedded::entry::{Entry, Phase, Process, Status};
 use crate::embedded::lock::lock_holder;
-use crate::embedded::watch::{Verdict, judge};
+use crate::embedded::watch::{ContainerFate, judge};
 use crate::embedded::{Inner, blocking, io_error, launch, watch};
 use crate::error::Result;
 use crate::observe::{Event, ExitSource, State};
@@ -67,9 +67,9 @@ pub async fn one(inner: &Arc<Inner>, id: &ContainerId) -> Result<()> {
     let status = loop {
         let (looker, look_id, look_folder) = (inner.clone(), id.clone(), folder.clone());
         match blocking("recover", move || look(&looker, &look_id, &look_folder)).await? {
-            Found::Status(status) => break status,
-            Found::Nothing => return Ok(()),
-            Found::Orphan => {
+            Recovered::Status(status) => break status,
+            Recovered::Nothing => return Ok(()),
+            Recovered::Orphan => {
                 tracing::info!(%id, "adopting a container without a shim");
                 attempts += 1;
                 match launch::adopt(inner, id, &folder).await {
@@ -93,7 +93,7 @@ pub async fn one(inner: &Arc<Inner>, id: &ContainerId) -> Result<()> {
     Ok(())
 }
 
-enum Found {
+enum Recovered {
     Status(Status),
     Orphan,
     Nothing,
@@ -123,7 +123,7 @@ fn discard(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<()> {
     launch::wipe_now(inner, id, folder)
 }
 
-fn look(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<Found> {
+fn look(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<Recovered> {
     let deadline = Instant::now() + SHIM_PATIENCE;
     loop {
         let record: Option<Record> = read_json(&folder.state()).unwrap_or(None);
@@ -132,7 +132,7 @@ fn look(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<Found> {
         if shim.is_none() && !folder.state().exists() && !folder.exit().exists() {
             tracing::info!(%id, "removing a container whose creation never finished");
             launch::wipe_now(inner, id, folder)?;
-            return Ok(Found::Nothing);
+            return Ok(Recovered::Nothing);
         }
         let status = |phase| Status {
             phase,
@@ -144,14 +144,14 @@ fn look(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<Found> {
             started_unix_ms: record.as_ref().and_then(|record| record.started_unix_ms),
         };
         match judge(inner, id, folder, process.as_deref())? {
-            Verdict::Ended(mut exit) => {
+            ContainerFate::Ended(mut exit) => {
                 if exit.source == ExitSource::Observed {
                     exit.source = ExitSource::Replayed;
                 }
-                return Ok(Found::Status(status(Phase::Known(State::Exited(exit)))));
+                return Ok(Recovered::Status(status(Phase::Known(State::Exited(exit)))));
             }
-            Verdict::Orphaned => return Ok(Found::Orphan),
-            Verdict::Kept => {}
+            ContainerFate::Orphaned => return Ok(Recovered::Orphan),
+            ContainerFate::Kept => {}
         }
         // A shim has it. While it still creates, its answer comes after that.
         match ask_state(&inner.socket(id), deadline) {
@@ -165,7 +165,7 @@ fn look(inner: &Inner, id: &ContainerId, folder: &Folder) -> Result<Found> {
                     },
                 };
                 let phase = Phase::Known(state);
-                return Ok(Found::Status(Status {
+                return Ok(Recovered::Status(Status {
                     phase,
                     process: Some(process),
                     created_unix_ms,

@@ -25,7 +25,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 const STATUS_PATIENCE: Duration = Duration::from_millis(300);
 
 /// What became of a container whose shim does not answer.
-pub enum Verdict {
+pub enum ContainerFate {
     /// It ended.
     Ended(Exit),
     /// A shim has it: ask again.
@@ -82,9 +82,9 @@ async fn settle(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Result<Option<Exit>> 
     })
     .await?;
     match verdict {
-        Verdict::Ended(exit) => Ok(Some(exit)),
-        Verdict::Kept => Ok(None),
-        Verdict::Orphaned => {
+        ContainerFate::Ended(exit) => Ok(Some(exit)),
+        ContainerFate::Kept => Ok(None),
+        ContainerFate::Orphaned => {
             tracing::warn!(id = %entry.spec.id, "the shim was killed, starting another for its container");
             launch::adopt(inner, &entry.spec.id, &entry.folder).await?;
             Ok(None)
@@ -99,11 +99,11 @@ pub fn judge(
     id: &ContainerId,
     folder: &Folder,
     process: Option<&Process>,
-) -> Result<Verdict> {
+) -> Result<ContainerFate> {
     // The lock before the record: a shim writes the record before it lets go of the lock.
     let kept = launch_lock(folder)?;
     let had_ended = match read_json::<Exit>(&folder.exit()) {
-        Ok(Some(exit)) => return Ok(Verdict::Ended(exit)),
+        Ok(Some(exit)) => return Ok(ContainerFate::Ended(exit)),
         Ok(None) => false,
         Err(error) => {
             tracing::warn!(%id, %error, "the exit record is damaged");
@@ -111,7 +111,7 @@ pub fn judge(
         }
     };
     if kept {
-        return Ok(Verdict::Kept);
+        return Ok(ContainerFate::Kept);
     }
     let record: Option<Record> = read_json(&folder.state()).unwrap_or_else(|error| {
         tracing::warn!(%id, %error, "the state record is damaged");
@@ -119,7 +119,7 @@ pub fn judge(
     });
     let known = process.map(|process| &process.id).or(record.as_ref().map(|record| &record.init));
     if record.is_some() && known.is_some_and(|init| init.is_alive()) {
-        return Ok(Verdict::Orphaned);
+        return Ok(ContainerFate::Orphaned);
     }
     // Dead, or nothing is known that would allow to keep it.
     let boot = boot_id()
@@ -140,7 +140,7 @@ pub fn judge(
     };
     launch::clear_cgroup(inner, id)?;
     write_json(&folder.exit(), &exit, true).map_err(io_error("write", &folder.exit()))?;
-    Ok(Verdict::Ended(exit))
+    Ok(ContainerFate::Ended(exit))
 }
 
 fn launch_lock(folder: &Folder) -> Result<bool> {

@@ -29,23 +29,23 @@ const KEPT: [&str; 4] = ["CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSE
 
 const BUFFER: usize = 64 << 10;
 
-/// Where the copier goes.
-struct Way {
+/// The mounts, root folder and cgroup of the container that the copier enters.
+struct ContainerRoot {
     mounts: File,
     root: OwnedFd,
-    door: File,
+    cgroup: File,
 }
 
-/// Starts copying in the container of `init`; gives the pid of a child of ours, which ends with code 0, or
-/// says why not on its stderr.
+/// Starts copying in the container of `init`; returns the pid of a child of ours, which ends with code 0, or
+/// writes the reason to its stderr.
 pub fn start(
     init: &ProcessId,
     copy: &CopyFiles,
     stdio: &Stdio,
     group: &Group,
 ) -> Result<u32, String> {
-    let way =
-        Way::to(init, group).map_err(|error| format!("find the container's files: {error}"))?;
+    let container = ContainerRoot::open(init, group)
+        .map_err(|error| format!("find the container's files: {error}"))?;
     let child = sys::fork_and_run(|| {
         sys::reset_signals();
         let streams = dup2_stdin(&stdio.stdin)
@@ -55,11 +55,11 @@ pub fn start(
             return 1;
         }
         sys::close_all_except(&[
-            way.mounts.as_raw_fd(),
-            way.root.as_raw_fd(),
-            way.door.as_raw_fd(),
+            container.mounts.as_raw_fd(),
+            container.root.as_raw_fd(),
+            container.cgroup.as_raw_fd(),
         ]);
-        match way.enter().and_then(|()| act(copy)) {
+        match container.enter().and_then(|()| act(copy)) {
             Ok(()) => 0,
             Err(reason) => {
                 let _ = writeln!(io::stderr(), "{reason}");
@@ -70,24 +70,24 @@ pub fn start(
     child.map(i32::unsigned_abs).map_err(|error| format!("fork: {error}"))
 }
 
-impl Way {
-    fn to(init: &ProcessId, group: &Group) -> io::Result<Self> {
+impl ContainerRoot {
+    fn open(init: &ProcessId, group: &Group) -> io::Result<Self> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let pid = init.pid;
-        let way = Self {
+        let container = Self {
             mounts: File::open(format!("/proc/{pid}/ns/mnt"))?,
             root: open(Path::new(&format!("/proc/{pid}/root")), flags, Mode::empty())?,
-            door: group.door()?,
+            cgroup: group.door()?,
         };
-        // After that: its number may be another's by now.
+        // After that: its pid may be another process's by now.
         match init.is_alive() {
-            true => Ok(way),
+            true => Ok(container),
             false => Err(io::Error::new(io::ErrorKind::NotFound, "the container has ended")),
         }
     }
 
     fn enter(&self) -> Result<(), String> {
-        (&self.door).write_all(b"0").map_err(|error| format!("enter the cgroup: {error}"))?;
+        (&self.cgroup).write_all(b"0").map_err(|error| format!("enter the cgroup: {error}"))?;
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)
             .and_then(|()| fchdir(&self.root))
             .and_then(|()| chroot("."))
@@ -107,18 +107,18 @@ fn act(copy: &CopyFiles) -> Result<(), String> {
     let (input, mut output) = file(io::stdin().as_fd())
         .and_then(|input| Ok((input, file(io::stdout().as_fd())?)))
         .map_err(|error| format!("open the streams: {error}"))?;
-    let said = match copy {
+    let result = match copy {
         CopyFiles::Look { path } => end_of_links(path).map(|end| {
             let kind = match Kind::of(path) {
                 Kind::Folder => "folder",
                 Kind::File => "file",
                 Kind::Nothing => "nothing",
             };
-            // Beside the answer: releases that know only that one do not read it.
+            // On stderr: releases that know only the kind do not read it.
             if kind != "folder" && end != *path {
                 let _ = io::stderr().write_all(end.as_os_str().as_bytes());
             }
-            // Who asked and left needs no answer.
+            // A caller that has left needs no reply.
             let _ = output.write_all(kind.as_bytes());
             0
         }),
@@ -130,7 +130,7 @@ fn act(copy: &CopyFiles) -> Result<(), String> {
             unpack(io::BufReader::with_capacity(BUFFER, input), folder, *owners)
         }
     };
-    let count = said.map_err(|error| match std::error::Error::source(&error) {
+    let count = result.map_err(|error| match std::error::Error::source(&error) {
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),
     })?;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use syscalls::{aarch64, arm, x86, x86_64};
 
 pub use bpf::Filter;
-use bpf::{Answer, Table};
+use bpf::{SyscallAction, Table};
 
 /// There is no table for this processor.
 #[derive(Debug, thiserror::Error)]
@@ -79,15 +79,18 @@ fn filter_for<S: AsRef<str>>(
     let tables = architectures(processor)?.map(|architecture| {
         let number = |name: &str| architecture.numbers.get(name).copied();
         let conditional = [
-            ("personality", Answer::IfFirstIs(&profile::PERSONALITIES)),
-            ("socket", Answer::IfFirstIsNot(&profile::REFUSED_FAMILIES)),
-            ("clone", Answer::IfFirstLacks(profile::NAMESPACE_FLAGS)),
-            ("clone3", Answer::Errno(libc::ENOSYS)),
+            ("personality", SyscallAction::IfFirstIs(&profile::PERSONALITIES)),
+            ("socket", SyscallAction::IfFirstIsNot(&profile::REFUSED_FAMILIES)),
+            ("clone", SyscallAction::IfFirstLacks(profile::NAMESPACE_FLAGS)),
+            ("clone3", SyscallAction::Errno(libc::ENOSYS)),
         ];
         let conditional = conditional.into_iter().filter_map(|(name, answer)| {
-            Some((number(name)?, if allowed.contains(name) { Answer::Allow } else { answer }))
+            Some((
+                number(name)?,
+                if allowed.contains(name) { SyscallAction::Allow } else { answer },
+            ))
         });
-        let plain = allowed.iter().filter_map(|name| Some((number(name)?, Answer::Allow)));
+        let plain = allowed.iter().filter_map(|name| Some((number(name)?, SyscallAction::Allow)));
         Table { audit: architecture.audit, answers: plain.chain(conditional).collect() }
     });
     Ok(Filter::of(&tables))

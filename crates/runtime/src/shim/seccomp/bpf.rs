@@ -18,7 +18,7 @@ const FIRST_ARGUMENT: u32 = 16;
 
 /// What a call gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum SyscallAction {
     /// It is made.
     Allow,
     /// It fails with this error.
@@ -36,7 +36,7 @@ pub struct Table {
     /// Its `AUDIT_ARCH_*`.
     pub audit: u32,
     /// Later ones replace earlier ones.
-    pub answers: BTreeMap<u32, Answer>,
+    pub answers: BTreeMap<u32, SyscallAction>,
 }
 
 /// A program, ready to be installed.
@@ -70,12 +70,12 @@ impl Table {
         let newest = self.answers.keys().filter(|number| **number < PRIVATE).max();
         let newest = newest.copied().unwrap_or_default();
         let unlisted = |number: u32| match number <= newest {
-            true => Answer::Errno(libc::EPERM),
-            false => Answer::Errno(libc::ENOSYS),
+            true => SyscallAction::Errno(libc::EPERM),
+            false => SyscallAction::Errno(libc::ENOSYS),
         };
         // Each stretch by the number after its last.
-        let mut stretches: Vec<(u32, Answer)> = Vec::new();
-        let mut add = |end: u32, answer: Answer| match stretches.last_mut() {
+        let mut stretches: Vec<(u32, SyscallAction)> = Vec::new();
+        let mut add = |end: u32, answer: SyscallAction| match stretches.last_mut() {
             Some((last, same)) if *same == answer => *last = end,
             _ => stretches.push((end, answer)),
         };
@@ -99,7 +99,7 @@ impl Table {
     }
 }
 
-impl Answer {
+impl SyscallAction {
     /// Always ends with an answer.
     fn code(self) -> Vec<sock_filter> {
         let (allow, deny) = (answer(libc::SECCOMP_RET_ALLOW), answer_errno(libc::EPERM));
