@@ -1,11 +1,11 @@
-//! What this node should run, and what the managers may say about it.
+//! What this node should run, and how messages of managers change it.
 //!
 //! *Flow*: each session has one [`Intake`]; every `Assignments` message goes through
 //! [`Intake::accept`], which gives the next [`Table`] or refuses. The caller writes the table down
 //! ([`store`]) before anybody acts on it.
 //!
 //! *Guarantees*: stamps only grow; a full set takes effect when all of its parts are here; a lost
-//! message is noticed. A task whose spec cannot be read, as one from newer managers, is left out and told of;
+//! message is noticed. A task whose spec cannot be read, as one from newer managers, is left out and reported;
 //! it keeps no other task waiting. Pure but for [`store`].
 
 pub mod store;
@@ -71,7 +71,7 @@ pub struct Assignment {
     pub target_ports: Vec<u16>,
     /// Named generic resources that the task holds, by kind.
     pub generic: Vec<(String, Vec<String>)>,
-    /// The task is ended here after so long without being heard by a manager; 0: never.
+    /// The task is ended here after so long without contact with a manager; 0: never.
     pub stop_after_ms: u64,
     /// In the cluster's networks, the main one first.
     pub addresses: Vec<(String, Ipv4Addr)>,
@@ -104,7 +104,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Tells a manager what it need not say again.
+    /// Shows a manager what it need not send again.
     pub fn digest(&self) -> Vec<u8> {
         held::digest(self.tasks.values().map(|assignment| {
             let held = Held {
@@ -155,7 +155,7 @@ pub struct Intake {
     specs: HashMap<(ServiceId, u32), Arc<TaskSpec>>,
     /// Why others of this session cannot be read.
     unreadable_specs: HashMap<(ServiceId, u32), String>,
-    /// Tasks that have such a spec, and were not told of yet.
+    /// Tasks that have such a spec, and were not reported yet.
     unreadable: Vec<(TaskId, String)>,
 }
 

@@ -36,7 +36,7 @@ use crate::volumes::{enclosed, pipe};
 const REFUSED: u8 = 1;
 /// Nobody answered.
 const UNREACHABLE: u8 = 3;
-/// The cluster has removed this node: another start would hear the same.
+/// The cluster has removed this node: another start would end the same way.
 const REMOVED: u8 = 4;
 
 static VERSION: LazyLock<String> = LazyLock::new(|| build_info().to_string());
@@ -64,7 +64,7 @@ enum Command {
     Image(image::ImageCommand),
     Metrics(traffic::MetricsArgs),
     StopContainers(shutdown::StopArgs),
-    StopTraffic(traffic::StopArgs),
+    StopTraffic(traffic::StopTrafficArgs),
     #[command(hide = true)]
     Traffic(process::TrafficArgs),
     #[command(hide = true)]
@@ -270,7 +270,7 @@ impl Cli {
     }
 }
 
-/// Runs the program; says on stderr what went wrong and gives the exit code.
+/// Runs the program; prints on stderr what went wrong and returns the exit code.
 pub fn main() -> ExitCode {
     let matches = settings::from_environment(Cli::command()).get_matches();
     let cli = Cli::read(&matches).unwrap_or_else(|error| error.exit());

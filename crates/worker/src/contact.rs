@@ -1,13 +1,12 @@
-//! When a manager last heard this node, for tasks that end when nobody has for too long.
+//! When a manager last acknowledged a heartbeat of this node, for tasks that must end when it is cut off for too long.
 //!
-//! *Guarantees*: what counts is the moment at which something was *sent* that a manager in touch
-//! with the leader has answered, so this node is never later than the managers in taking itself for
-//! cut off. Moments are of a clock that goes on while the machine sleeps (`CLOCK_BOOTTIME`).
+//! *Guarantees*: what counts is the moment at which the heartbeat was *sent*, and only a manager in touch with the
+//! leader acknowledges one, so this node never considers itself cut off later than the managers do. Moments are of a
+//! clock that goes on while the machine sleeps (`CLOCK_BOOTTIME`).
 //!
-//! *On failure*: a restarted worker goes on from the moment on disk, which is at most a second
-//! older than the truth; one that finds none counts from its own start, and one that cannot read it
-//! takes itself for cut off until a manager answers. A worker that does not run
-//! at all ends nothing: its containers go on without it.
+//! *On failure*: a restarted worker goes on from the moment on disk, which is at most a second older than the truth;
+//! one that finds none counts from its own start, and one that cannot read it considers itself cut off until the next
+//! acknowledgement. A worker that does not run at all ends nothing: its containers go on without it.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -52,14 +51,14 @@ pub struct SessionState {
 }
 
 pub struct Contact {
-    /// Moment at which the newest thing that was heard was sent.
+    /// When the newest acknowledged heartbeat was sent.
     heard_ms: AtomicU64,
     /// By this process.
     was_acknowledged: AtomicBool,
-    /// Something was heard.
+    /// Notified at each acknowledgement.
     pub news: Notify,
     saved_ms: AtomicU64,
-    /// A write is under way: one that hangs shall not be followed by others.
+    /// A write is under way: one that hangs must not be followed by others.
     saving: AtomicBool,
     /// Writes that failed in a row.
     failures: AtomicU32,
@@ -88,25 +87,25 @@ impl Contact {
         }
     }
 
-    /// A manager answered what was sent at this moment.
+    /// A manager acknowledged the heartbeat that was sent at this moment.
     pub fn acknowledge(&self, sent: Moment) {
         self.heard_ms.fetch_max(sent.0, Ordering::AcqRel);
         self.was_acknowledged.store(true, Ordering::Release);
         self.news.notify_waiters();
     }
 
-    /// Since this process started: what counts from its start alone is nobody's word.
+    /// Whether this process has received an acknowledgement: a silence that counts from its start proves no contact.
     pub fn was_acknowledged(&self) -> bool {
         self.was_acknowledged.load(Ordering::Acquire)
     }
 
-    /// For how long nothing has been heard.
+    /// The time since the newest acknowledged heartbeat was sent.
     pub fn silence_ms(&self) -> u64 {
         now_ms().saturating_sub(self.heard_ms.load(Ordering::Acquire))
     }
 
-    /// Writes the moment down if what is on disk is old, without a sync: after a power cut nothing
-    /// runs that it could matter for. Does nothing while another call writes. Blocking.
+    /// Saves the moment, without a sync: after a power cut nothing runs that it could matter for. Does nothing while
+    /// another call writes. Blocking.
     pub fn save(&self) {
         if self.saving.swap(true, Ordering::AcqRel) {
             return;
@@ -137,7 +136,7 @@ impl Contact {
         }
     }
 
-    /// The moment on disk is old, and nobody is writing it down.
+    /// The moment on disk is old, and no write is under way.
     pub fn needs_saving(&self) -> bool {
         if self.saving.load(Ordering::Acquire) {
             return false;
@@ -147,8 +146,8 @@ impl Contact {
     }
 }
 
-/// What an earlier process of this boot wrote. What cannot be read counts as never heard: to end a
-/// task too early is better than to run it twice.
+/// What an earlier process of this boot wrote. An unreadable file counts as no contact ever: to end a task too early is
+/// better than to run it twice.
 fn kept(path: &Path) -> Option<u64> {
     let unreadable = |error: &(dyn std::error::Error + 'static)| {
         tracing::warn!(file = %path.display(), error, "last contact with a manager is unreadable");
@@ -180,7 +179,7 @@ impl Moment {
     }
 }
 
-/// The heartbeats of one session that were not answered yet.
+/// The heartbeats of one session that were not acknowledged yet.
 #[derive(Debug, Default)]
 pub struct Beats {
     last: u64,
@@ -188,7 +187,7 @@ pub struct Beats {
 }
 
 impl Beats {
-    /// Counts one that is sent now; gives its number.
+    /// Counts one that is sent now, and returns its number.
     pub fn next(&mut self, now: Moment) -> u64 {
         self.last += 1;
         if self.sent.len() == PENDING_MAX {
@@ -198,7 +197,7 @@ impl Beats {
         self.last
     }
 
-    /// A manager heard those up to `sequence`; gives when the newest of them was sent.
+    /// A manager acknowledged those up to `sequence`; returns when the newest of them was sent.
     pub fn acknowledge(&mut self, sequence: u64) -> Option<Moment> {
         let mut newest = None;
         while let Some((_, sent)) = self.sent.front().filter(|(number, _)| *number <= sequence) {
@@ -249,7 +248,7 @@ mod tests {
         assert!(contact.silence_ms() < 1000);
         contact.acknowledge(long_ago);
         assert!(contact.silence_ms() < 1000, "older news change nothing");
-        // Of another boot it says nothing.
+        // A file of another boot is ignored.
         let other = Kept { boot_id: "other".into(), heard_ms: 0 };
         std::fs::write(&path, serde_json::to_vec(&other).unwrap()).unwrap();
         assert!(Contact::load(path.clone()).silence_ms() < 1000);

@@ -1,5 +1,5 @@
-//! Which tasks answer on which published ports: what sessions hear becomes whole pictures, and one
-//! loop, which outlives sessions, makes the balancers follow them.
+//! Which tasks are behind which published ports: what sessions receive becomes whole pictures, and one loop, which
+//! outlives sessions, makes the balancers follow them.
 //!
 //! The last picture is kept on disk, so that published ports answer after a restart before any
 //! manager can be reached; it is news that may be lost, so its write is not synced.
@@ -38,11 +38,11 @@ fn is_empty(networks: &Arc<Networks>) -> bool {
     networks.is_empty()
 }
 
-/// What one session has told so far.
+/// What one session has received so far.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct EndpointsIntake {
     networks: Arc<Networks>,
-    services: BTreeMap<String, Known>,
+    services: BTreeMap<String, KnownService>,
     /// A full picture was begun in this session.
     based: bool,
     /// Its last part has not come yet.
@@ -51,7 +51,7 @@ pub struct Told {
 
 /// A service as the last message about it left it.
 #[derive(Debug, Default)]
-struct Known {
+struct KnownService {
     name: String,
     ports: Vec<PortSpec>,
     newer_ports: Vec<PortSpec>,
@@ -69,7 +69,7 @@ pub enum Refused {
     Networks(#[from] NoAddress),
 }
 
-impl Told {
+impl EndpointsIntake {
     /// Takes one message; the whole picture when it is complete.
     pub fn accept(&mut self, message: pb::Endpoints) -> Result<Option<Picture>, Refused> {
         if message.full && !self.partial {
@@ -97,7 +97,7 @@ impl Told {
             self.services.remove(gone);
         }
         if let Some(news) = message.networks {
-            Arc::make_mut(&mut self.networks).hear(news)?;
+            Arc::make_mut(&mut self.networks).apply(news)?;
         }
         if message.more {
             return Ok(None);
@@ -116,7 +116,7 @@ impl Told {
     }
 }
 
-fn published(id: &str, service: &Known, port: &PortSpec) -> Result<PublishedPort, Refused> {
+fn published(id: &str, service: &KnownService, port: &PortSpec) -> Result<PublishedPort, Refused> {
     let malformed = |problem: String| Refused::Malformed { service: service.name.clone(), problem };
     let number =
         |value: u32| u16::try_from(value).map_err(|_| malformed(format!("{value} is not a port")));
@@ -138,23 +138,22 @@ fn published(id: &str, service: &Known, port: &PortSpec) -> Result<PublishedPort
     }
     Ok(PublishedPort {
         published: port.published,
-        protocol: carried(port.protocol),
-        source: seen(port.source),
+        protocol: mesh_protocol(port.protocol),
+        source: mesh_source(port.source),
         service_id: id.to_owned(),
         service_name: service.name.clone(),
         backends,
     })
 }
 
-/// In the words of those who open ports.
-pub fn carried(protocol: spec::Protocol) -> Protocol {
+pub fn mesh_protocol(protocol: spec::Protocol) -> Protocol {
     match protocol {
         spec::Protocol::Tcp => Protocol::Tcp,
         spec::Protocol::Udp => Protocol::Udp,
     }
 }
 
-pub fn seen(source: spec::Source) -> Source {
+pub fn mesh_source(source: spec::Source) -> Source {
     match source {
         spec::Source::Visitor => Source::Visitor,
         spec::Source::Node => Source::Node,
@@ -163,7 +162,7 @@ pub fn seen(source: spec::Source) -> Source {
     }
 }
 
-/// Between sessions, which tell, and the loop, which follows.
+/// Between sessions, which receive, and the loop, which follows.
 pub struct Following {
     wanted: watch::Sender<Picture>,
     /// Version that balancers and networks follow.
@@ -297,7 +296,7 @@ mod tests {
 
     #[test]
     fn parts_and_changes_make_whole_pictures() {
-        let mut told = Told::default();
+        let mut told = EndpointsIntake::default();
         let early = pb::Endpoints { version: 1, ..Default::default() };
         assert!(matches!(told.accept(early), Err(Refused::NotFull)));
         let first = pb::Endpoints {
@@ -326,14 +325,14 @@ mod tests {
 
     #[test]
     fn a_change_of_a_service_leaves_its_other_backends() {
-        let mut told = Told::default();
+        let mut told = EndpointsIntake::default();
         let message = |version, service| pb::Endpoints {
             version,
             full: version == 1,
             services: vec![service],
             ..Default::default()
         };
-        let tasks = |told: &mut Told, message| -> Vec<String> {
+        let tasks = |told: &mut EndpointsIntake, message| -> Vec<String> {
             let whole = told.accept(message).unwrap().unwrap().endpoints;
             whole.ports[0].backends.iter().map(|backend| backend.task_id.clone()).collect()
         };

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use cluster_daemon::{OnError, Scope, chain};
 use cluster_identity::{ChannelOptions, TlsClient, connect};
 use cluster_model::TaskId;
-use cluster_pb::control::v1::exec_request::Item as Said;
+use cluster_pb::control::v1::exec_request::Item as FromUser;
 use cluster_pb::control::v1::{ExecEnded, ExecRequest, ExecResponse, exec_response};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
@@ -78,7 +78,7 @@ struct User(mpsc::Sender<pb::ServeExecRequest>);
 struct Left;
 
 impl User {
-    async fn tell(&self, item: exec_response::Item) -> Result<(), Left> {
+    async fn send(&self, item: exec_response::Item) -> Result<(), Left> {
         let response = Some(ExecResponse { item: Some(item) });
         let message = pb::ServeExecRequest { request_id: String::new(), response };
         self.0.send(message).await.map_err(|_| Left)
@@ -101,7 +101,7 @@ async fn serve(
     let mut client = DispatcherClient::new(channel);
     let opened = client.serve_exec(ReceiverStream::new(receiver)).await;
     let mut said = opened.map_err(said_no)?.into_inner();
-    let Some(Said::Start(start)) = next(&mut said).await? else {
+    let Some(FromUser::Start(start)) = next(&mut said).await? else {
         return Err("the manager did not say what to run".to_owned());
     };
     let user = User(out);
@@ -115,7 +115,7 @@ async fn serve(
             ExecEnded { exit_code: None, reason }
         }
     };
-    if user.tell(exec_response::Item::Ended(ended)).await.is_ok() {
+    if user.send(exec_response::Item::Ended(ended)).await.is_ok() {
         // The manager hangs up when it has read all.
         drop(user);
         while next(&mut said).await?.is_some() {}
@@ -127,12 +127,12 @@ fn said_no(status: Status) -> String {
     status.message().to_owned()
 }
 
-/// What the user says next; none when the manager has hung up.
-async fn next(said: &mut Streaming<ExecRequest>) -> Result<Option<Said>, String> {
+/// The user's next message; none when the manager has hung up.
+async fn next(said: &mut Streaming<ExecRequest>) -> Result<Option<FromUser>, String> {
     loop {
         match said.message().await.map_err(said_no)? {
             Some(ExecRequest { item: Some(item) }) => return Ok(Some(item)),
-            // A newer user may say what we do not know.
+            // A newer client may send what we do not know.
             Some(ExecRequest { item: None }) => {}
             None => return Ok(None),
         }

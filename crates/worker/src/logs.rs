@@ -1,4 +1,4 @@
-//! Output of tasks for whoever asks through a manager: one stream of lines per request, opened by
+//! Output of tasks for clients of a manager: one stream of lines per request, opened by
 //! us on the manager that asked, over a connection of its own: what a reader leaves unread would else take
 //! the room of the session's heartbeats.
 //!
@@ -85,7 +85,7 @@ async fn publish(
     let request_id = request.request_id.clone();
     let feed = async move {
         let message = |lines| pb::PublishLogsRequest { request_id: request_id.clone(), lines };
-        // Says that we are there, also when there is nothing to say.
+        // Shows that we are there, even without any lines.
         if sender.send(message(Vec::new())).await.is_err() {
             return;
         }
@@ -195,7 +195,7 @@ fn batches(lines: Vec<pb::LogLine>) -> Vec<Vec<pb::LogLine>> {
     batches
 }
 
-/// Who follows a task that is being prepared sees its output when it comes.
+/// A client that follows a task that is being prepared sees its output when it comes.
 async fn open(node: Arc<Node>, task: TaskId, query: LogQuery) -> LogStream {
     let id = container_id(task);
     while query.follow && matches!(node.parts.runtime.inspect(&id).await, Ok(None)) {

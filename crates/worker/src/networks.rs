@@ -1,4 +1,4 @@
-//! The networks that tasks share, as managers tell of them: changes in, the whole picture out.
+//! The networks that tasks share, as managers send them: changes in, the whole picture out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,13 +12,13 @@ pub struct Networks {
     /// What all networks are cut from; empty while there is none.
     pub pool: String,
     /// By id, as all that follow.
-    pub networks: BTreeMap<String, Shared>,
-    pub nodes: BTreeMap<String, Member>,
+    pub networks: BTreeMap<String, ClusterNetwork>,
+    pub nodes: BTreeMap<String, NetworkNode>,
     pub services: BTreeMap<String, Named>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shared {
+pub struct ClusterNetwork {
     pub name: String,
     pub subnets: Vec<String>,
     pub internal: bool,
@@ -30,7 +30,7 @@ pub struct Shared {
 
 /// A node that has addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct NetworkNode {
     pub address: IpAddr,
     pub mtu: u32,
     pub blocks: Vec<String>,
@@ -80,20 +80,20 @@ impl Networks {
         *self == Self::default()
     }
 
-    /// Takes what a manager says. What is said again does no harm.
-    pub fn hear(&mut self, news: pb::Networks) -> Result<(), NoAddress> {
+    /// Applies a manager's message. A repeated one does no harm.
+    pub fn apply(&mut self, news: pb::Networks) -> Result<(), NoAddress> {
         if !news.pool.is_empty() {
             self.pool = news.pool;
             let shared = |network: pb::Network| {
                 let pb::Network { network_id, name, subnets, internal, encrypted, ipv6_prefix } =
                     network;
-                (network_id, Shared { name, subnets, internal, encrypted, ipv6_prefix })
+                (network_id, ClusterNetwork { name, subnets, internal, encrypted, ipv6_prefix })
             };
             self.networks = news.networks.into_iter().map(shared).collect();
         }
         for node in news.nodes {
             let pb::NetworkNode { node_id, address, mtu, blocks, public_key } = node;
-            let member = Member { address: read(&address)?, mtu, blocks, public_key };
+            let member = NetworkNode { address: read(&address)?, mtu, blocks, public_key };
             self.nodes.insert(node_id, member);
         }
         for id in &news.nodes_gone {
@@ -134,7 +134,7 @@ fn membership(told: pb::NetworkMembership) -> Result<Membership, NoAddress> {
     Ok(Membership { network: told.network_id, address, aliases: told.aliases })
 }
 
-/// Addresses with their networks, in the order in which they were told.
+/// Addresses with their networks, in the order in which they were sent.
 pub fn addresses(told: Vec<pb::NetworkAddress>) -> Result<Vec<(String, Ipv4Addr)>, NoAddress> {
     told.into_iter().map(|one| Ok((one.network_id, read(&one.address)?))).collect()
 }
@@ -173,8 +173,8 @@ mod tests {
     #[test]
     fn changes_make_whole_pictures() {
         let mut networks = Networks::default();
-        networks.hear(service(false, vec![task("a", 1), task("b", 2)], &[])).unwrap();
-        networks.hear(service(true, vec![task("c", 3)], &["a"])).unwrap();
+        networks.apply(service(false, vec![task("a", 1), task("b", 2)], &[])).unwrap();
+        networks.apply(service(true, vec![task("c", 3)], &["a"])).unwrap();
         let tasks = |networks: &Networks| -> Vec<String> {
             networks.services["s"].tasks.keys().cloned().collect()
         };
@@ -182,16 +182,16 @@ mod tests {
         let node =
             pb::NetworkNode { node_id: "n".into(), address: "::1".into(), ..Default::default() };
         let nodes = pb::Networks { nodes: vec![node], ..Default::default() };
-        networks.hear(nodes).unwrap();
+        networks.apply(nodes).unwrap();
         assert_eq!((networks.nodes.len(), networks.pool.as_str()), (1, ""));
         let gone = pb::Networks {
             nodes_gone: vec!["n".into()],
             services_gone: vec!["s".into()],
             ..Default::default()
         };
-        networks.hear(gone).unwrap();
+        networks.apply(gone).unwrap();
         assert!(networks.is_empty());
         let bad = pb::NetworkTask { addresses: vec![Default::default()], ..Default::default() };
-        assert!(networks.hear(service(false, vec![bad], &[])).is_err());
+        assert!(networks.apply(service(false, vec![bad], &[])).is_err());
     }
 }

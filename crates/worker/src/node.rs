@@ -23,7 +23,8 @@ use tokio::sync::{Notify, watch};
 use data_dir::DataDir;
 use health::Health;
 pub use parts::{
-    Attached, Balancers, Images, Names, Neighbourhood, Network, NetworkError, Parts, Place, Stored,
+    Attached, Balancers, Images, Names, Neighbourhood, Network, NetworkError, Parts, Place,
+    StoreAccess,
 };
 
 /// The file that names the machine's resolvers.

@@ -4,7 +4,7 @@
 //! the checks say and when, [`check`] makes one check, and [`Probing`] drives them for one task.
 //! The task's supervisor alone acts on the standing.
 //!
-//! Never here: stopping anything, or telling anybody.
+//! Never here: stopping or reporting anything.
 
 pub mod check;
 pub mod machine;
@@ -29,12 +29,12 @@ pub use plan::Plan;
 
 /// The probes of one running container; they end when this is dropped.
 pub struct Probing {
-    standing: watch::Receiver<Told>,
+    standing: watch::Receiver<Update>,
     _driver: AbortOnDropHandle<()>,
 }
 
 /// A standing, and why it is starting still.
-type Told = (Standing, Option<String>);
+type Update = (Standing, Option<String>);
 
 /// Whose probes.
 pub struct Patient {
@@ -48,15 +48,15 @@ pub struct Patient {
 impl Probing {
     /// Probes until dropped or until the task is found unhealthy.
     pub fn begin(checker: Arc<Checker>, patient: Patient, machine: Machine) -> Self {
-        let (tell, standing) = watch::channel((machine.standing(), None));
-        let driver = tokio::spawn(drive(checker, patient, machine, tell));
+        let (updates, standing) = watch::channel((machine.standing(), None));
+        let driver = tokio::spawn(drive(checker, patient, machine, updates));
         Self { standing, _driver: AbortOnDropHandle::new(driver) }
     }
 
     /// The next standing that differs from the last one asked for, and why it is starting still.
     pub async fn changed(&mut self) -> (Standing, Option<String>) {
         if self.standing.changed().await.is_err() {
-            // It has said its last word.
+            // The last standing is final.
             std::future::pending::<()>().await;
         }
         self.standing.borrow_and_update().clone()
@@ -68,7 +68,7 @@ async fn drive(
     checker: Arc<Checker>,
     patient: Patient,
     mut machine: Machine,
-    tell: watch::Sender<Told>,
+    updates: watch::Sender<Update>,
 ) {
     let begun = Instant::now();
     let now = || {
@@ -88,14 +88,14 @@ async fn drive(
             checks.push(async move {
                 tokio::time::sleep(Duration::from_millis(pause_ms)).await;
                 let timeout = Duration::from_millis(probe.timeout_ms);
-                let said =
+                let result =
                     check::run(checker, &patient.id, patient.ip, &probe.check, timeout).await;
-                (kind, said)
+                (kind, result)
             });
         }
-        let Some((kind, said)) = checks.next().await else { return };
+        let Some((kind, result)) = checks.next().await else { return };
         running.retain(|other| *other != kind);
-        let said = match said {
+        let result = match result {
             Ok(()) => Some(Ok(())),
             Err(Fault::Container(why)) => {
                 tracing::debug!(container = %patient.id, probe = %kind, reason = why, "probe failed");
@@ -108,13 +108,13 @@ async fn drive(
                 None
             }
         };
-        if let Some(said) = said {
-            machine.took(kind, now(), said);
+        if let Some(result) = result {
+            machine.took(kind, now(), result);
         }
-        tell.send_if_modified(|told| {
+        updates.send_if_modified(|last| {
             let next = (machine.standing(), machine.reason());
-            let news = *told != next;
-            *told = next;
+            let news = *last != next;
+            *last = next;
             news
         });
         if matches!(machine.standing(), Standing::Unhealthy(_)) {

@@ -1,10 +1,10 @@
-//! Reports on their way to the managers: the latest state of each task, kept until a manager says
-//! that it is committed.
+//! Reports on their way to the managers: the latest state of each task, kept until a manager confirms that it is
+//! committed.
 //!
 //! *Guarantees*: at least once, and per task only forward. What changes while a report travels
-//! replaces it. What was told is kept for as long as the task is assigned: managers that were recovered from an earlier
-//! state have to hear it again. Bounded by the number of tasks, as there is one entry for each. In-memory: after a
-//! restart the supervisors tell everything anew from what the runtime and their records know.
+//! replaces it. What was committed is kept for as long as the task is assigned: managers that were recovered from an earlier
+//! state have to receive it again. Bounded by the number of tasks, as there is one entry for each. In-memory: after a
+//! restart the supervisors report everything anew from what the runtime and their records know.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -36,22 +36,22 @@ pub enum Urgency {
 
 #[derive(Debug, Default)]
 pub struct Outbox {
-    held: Mutex<Held>,
+    held: Mutex<Reports>,
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct Reports {
     entries: BTreeMap<TaskId, Entry>,
     /// The last reports that a manager has committed.
-    told: BTreeMap<TaskId, StatusReport>,
+    committed: BTreeMap<TaskId, StatusReport>,
     generation: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
     report: StatusReport,
-    /// Tells this content from what replaced it.
+    /// Distinguishes this content from what replaced it.
     generation: u64,
     due: Instant,
     /// Sent in the present session.
@@ -82,16 +82,16 @@ impl Outbox {
         self.changed.notify_one();
     }
 
-    /// Forgets what was told of other tasks.
-    pub fn keep_told(&self, is_assigned: impl Fn(TaskId) -> bool) {
-        lock(&self.held).told.retain(|task, _| is_assigned(*task));
+    /// Forgets what was committed of other tasks.
+    pub fn retain_committed(&self, is_assigned: impl Fn(TaskId) -> bool) {
+        lock(&self.held).committed.retain(|task, _| is_assigned(*task));
     }
 
-    /// Everything that was told is to be told again.
+    /// Everything that was committed is to be reported again.
     pub fn repeat(&self) {
         let mut held = lock(&self.held);
         let due = Instant::now();
-        for (task, report) in std::mem::take(&mut held.told) {
+        for (task, report) in std::mem::take(&mut held.committed) {
             held.generation += 1;
             let entry = Entry { report, generation: held.generation, due, sent: false };
             // What waits is newer.
@@ -170,7 +170,7 @@ impl<'a> Reporting<'a> {
                 if held.entries.get(&task).is_some_and(is_it)
                     && let Some(entry) = held.entries.remove(&task)
                 {
-                    held.told.insert(task, entry.report);
+                    held.committed.insert(task, entry.report);
                 }
             }
         }
@@ -253,7 +253,7 @@ mod tests {
         session.next().await;
         session.acknowledged(1);
         outbox.put(report(2, Observed::Failed), Urgency::Now);
-        outbox.keep_told(|task| task != TaskId(3));
+        outbox.retain_committed(|task| task != TaskId(3));
         assert_eq!(states(&session.next().await), ["failed"]);
         outbox.repeat();
         assert_eq!(states(&session.next().await), ["running"], "task 2 has not been acknowledged");

@@ -68,7 +68,7 @@ pub enum Error {
 }
 
 /// Where a volume is on this node.
-enum Place {
+enum Location {
     /// Made with what the image has, if it is not there.
     Folder(PathBuf),
     /// Mounted for this task alone.
@@ -87,7 +87,7 @@ pub fn mount(
     let how = options.volume_mounts.get(&wanted.target).cloned().unwrap_or_default();
     let place = place(volumes, assignment, name)?;
     if !how.subpath.is_empty() {
-        let (Place::Folder(volume) | Place::Mounted(volume)) = &place;
+        let (Location::Folder(volume) | Location::Mounted(volume)) = &place;
         let mounts = &assignment.spec.container.mounts;
         let number = mounts.iter().position(|mount| mount.target == wanted.target).unwrap_or(0);
         // Names of volumes have no colon.
@@ -107,17 +107,19 @@ pub fn mount(
         return Ok(Mount::Bind { source: at, target, ro });
     }
     Ok(match place {
-        Place::Folder(host_path) => Mount::Volume { host_path, target, ro, no_copy: how.no_copy },
-        Place::Mounted(source) => Mount::Bind { source, target, ro },
+        Location::Folder(host_path) => {
+            Mount::Volume { host_path, target, ro, no_copy: how.no_copy }
+        }
+        Location::Mounted(source) => Mount::Bind { source, target, ro },
     })
 }
 
-fn place(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<Place, Error> {
+fn place(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<Location, Error> {
     let Some(given) = assignment.volumes.iter().find(|given| given.name == name) else {
-        return Ok(Place::Folder(volumes.node.data.volume(name)));
+        return Ok(Location::Folder(volumes.node.data.volume(name)));
     };
     let Some(copy) = &given.copy else {
-        return Ok(Place::Mounted(elsewhere::mount(&volumes.node, assignment.task, given)?));
+        return Ok(Location::Mounted(elsewhere::mount(&volumes.node, assignment.task, given)?));
     };
     let folder = volumes.node.data.part(copy);
     let kept = sized::kept(&folder, given.size_bytes);
@@ -137,7 +139,7 @@ fn place(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<Place
     if given.written && !host_path.exists() {
         return Err(missing(host_path));
     }
-    Ok(Place::Folder(host_path))
+    Ok(Location::Folder(host_path))
 }
 
 /// Where the data of a volume is that was prepared for a task.
@@ -146,7 +148,7 @@ pub fn folder(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<
     match assignment.volumes.iter().find(is_it) {
         Some(given) => Ok(elsewhere::folder(&volumes.node.data, assignment.task, given)),
         None => match place(volumes, assignment, name)? {
-            Place::Folder(folder) | Place::Mounted(folder) => Ok(folder),
+            Location::Folder(folder) | Location::Mounted(folder) => Ok(folder),
         },
     }
 }

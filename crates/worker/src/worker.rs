@@ -106,7 +106,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
     scope.spawn(
         "renewal",
         OnError::Shutdown,
-        renewal::run(tls.clone(), data.root().to_owned(), managers.clone(), trust.word()),
+        renewal::run(tls.clone(), data.root().to_owned(), managers.clone(), trust.subscribe()),
     );
     let agent = Agent {
         last_received: tokio::time::Instant::now(),

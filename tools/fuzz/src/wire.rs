@@ -4,7 +4,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::{dispatch, object};
 use cluster_worker::assignments::store;
 use cluster_worker::assignments::{Intake, Table};
-use cluster_worker::endpoints::Told;
+use cluster_worker::endpoints::EndpointsIntake;
 use prost::Message as _;
 
 use crate::scratch;
@@ -59,7 +59,8 @@ fn worker_speaks(messages: &[&[u8]]) {
 
 fn manager_speaks(messages: &[&[u8]]) {
     use pb::manager_message::Item;
-    let (mut intake, mut table, mut told) = (Intake::default(), Table::default(), Told::default());
+    let (mut intake, mut table, mut told) =
+        (Intake::default(), Table::default(), EndpointsIntake::default());
     for bytes in messages {
         let Ok(message) = pb::ManagerMessage::decode(*bytes) else { continue };
         match message.item {

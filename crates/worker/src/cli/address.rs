@@ -38,8 +38,8 @@ pub(super) async fn first(managers: &[String]) -> IpAddr {
     }
 }
 
-/// Looks again whenever a session begins or ends, and now and then. Another address is told to this node's
-/// network at once and to the managers with the next hello.
+/// Checks again whenever a session begins or ends, and now and then. Another address is passed to this node's network
+/// at once, and to the managers with the next hello.
 pub(super) async fn follow(
     node: Arc<Node>,
     mut session: watch::Receiver<SessionState>,
@@ -57,13 +57,13 @@ pub(super) async fn follow(
             () = tokio::time::sleep(LOOK_PERIOD) => {}
         }
         let data = node.data.clone();
-        // Managers tell where they are in numbers: no name server keeps anybody waiting.
+        // Managers send their addresses as numbers, so no name server can delay this.
         let look = move || towards(&Member::load(&data).ok()??.managers);
         let Some(now) = blocking(look).await.ok().flatten() else { continue };
         if is_news(known, now) {
             tracing::warn!(from = %known, to = %now, "this machine has another address");
             known = now;
-            // First: the session ended because of it, and the next hello is about to be said.
+            // First: the session ended because of it, and the next hello is about to be sent.
             node.announced.address.send_replace(now.to_string());
             node.parts.network.moved(now).await;
         }

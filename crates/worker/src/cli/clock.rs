@@ -1,4 +1,4 @@
-//! A clock that is set back while the worker runs, as when a machine booted with a wrong date and then hears the right
+//! A clock that is set back while the worker runs, as when a machine booted with a wrong date and then gets the right
 //! one. Others would refuse this node's key for as long as the step: see [`key`].
 
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,7 @@ const LOOK_PERIOD: Duration = Duration::from_secs(5);
 /// How exactly the next start knows when the key was in use.
 const NOTE_EVERY: u32 = 12;
 
-/// Makes a new key after each step back, once managers can tell others of it. Ends only where nothing is encrypted.
+/// Makes a new key after each step back, once managers can pass it on. Ends only where nothing is encrypted.
 pub(super) async fn follow(node: &Node, session: watch::Receiver<SessionState>) {
     let mut before = SystemTime::now();
     let mut looks = 0;

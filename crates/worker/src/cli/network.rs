@@ -25,14 +25,14 @@ use crate::traffic::{Settings, Traffic};
 pub(super) struct Prepared {
     bridge: Bridge,
     /// None where the machine cannot have one.
-    shared: Option<Shared>,
+    shared: Option<Routing>,
     /// Why there is no router.
     lack: Option<String>,
     pub traffic: Traffic,
 }
 
 #[derive(Clone)]
-struct Shared {
+struct Routing {
     routed: Routed,
     router: Router,
 }
@@ -80,7 +80,7 @@ pub(super) async fn prepare(
         let own = Own { node: node_id.to_owned(), underlay: advertise, mtu, encryption };
         let (bridged, names) = (Bridged(bridge.clone()), Arc::new(traffic.clone()));
         let routed = Routed::new(own, bridged, router.clone(), names, tasks(&args.run_dir));
-        shared = Some(Shared { routed, router });
+        shared = Some(Routing { routed, router });
     }
     Ok(Prepared { bridge, shared, lack, traffic })
 }
@@ -112,7 +112,7 @@ async fn bridge(args: &RunArgs, usual: bool) -> anyhow::Result<Bridge> {
     Ok(Bridge::ensure(config).await?)
 }
 
-/// The router, and how managers are told that it encrypts.
+/// The router, and its encryption as it is reported to managers.
 async fn router(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Router, Option<Encryption>)> {
     // What cannot work here is known before a task needs it.
     cluster_daemon::blocking(router::attempt).await?.context("trying a router")??;
@@ -192,7 +192,7 @@ impl Prepared {
             }
         };
         let route = async {
-            if let Some(Shared { router, .. }) = &self.shared {
+            if let Some(Routing { router, .. }) = &self.shared {
                 router.keep().await;
             }
         };

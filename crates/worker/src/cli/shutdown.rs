@@ -38,10 +38,10 @@ pub(super) struct StopArgs {
     /// Where this node keeps everything.
     #[arg(long, value_name = "DIR", env = "CLUSTER_WORKER_DATA_DIR")]
     data_dir: PathBuf,
-    /// Sockets of the containers' shims, as the worker was told.
+    /// Sockets of the containers' shims, as given to the worker.
     #[arg(long, default_value = "/run/cluster-worker", env = "CLUSTER_WORKER_RUN_DIR")]
     run_dir: PathBuf,
-    /// Cgroup below which containers have theirs, as the worker was told.
+    /// Cgroup below which containers have theirs, as given to the worker.
     #[arg(long, default_value = "/cluster", env = "CLUSTER_WORKER_CGROUP_PARENT")]
     cgroup_parent: PathBuf,
     /// Form of the log: text, json or journal.

@@ -22,7 +22,7 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 /// That process outlives the worker, so it must be ended before a release without one can open the ports. The
 /// worker must be stopped first: it would start the process again. Containers run on.
 #[derive(Debug, Args)]
-pub(super) struct StopArgs {
+pub(super) struct StopTrafficArgs {
     /// Where this node keeps everything.
     #[arg(long, value_name = "DIR", env = "CLUSTER_WORKER_DATA_DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
@@ -44,7 +44,7 @@ struct RunDir {
     run_dir: PathBuf,
 }
 
-pub(super) fn stop(args: &StopArgs) -> anyhow::Result<()> {
+pub(super) fn stop(args: &StopTrafficArgs) -> anyhow::Result<()> {
     let data_dir = &args.data_dir;
     // Taking the lock would create a folder that is not there.
     let _lock = match data_dir.exists().then(|| DataDirLock::acquire(data_dir)).transpose() {

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use cluster_model::TaskId;
 use cluster_network::names::Reaction;
 use cluster_network::router::{Exit, Exits};
-use cluster_pb::control::v1::exec_response::Item as Tell;
+use cluster_pb::control::v1::exec_response::Item as ToUser;
 use cluster_pb::control::v1::{AddressTried, ExecEnded, NameTried, TryName};
 
 use super::{Left, User};
@@ -28,7 +28,7 @@ pub async fn run(
     let tried =
         NameTried { addresses: told(&tried.addresses, &exits), tasks: told(&tried.tasks, &exits) };
     let left = |_: Left| "the user has left".to_owned();
-    user.tell(Tell::NameTried(tried)).await.map_err(left)?;
+    user.send(ToUser::NameTried(tried)).await.map_err(left)?;
     Ok(ExecEnded { exit_code: Some(0), reason: String::new() })
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use cluster_daemon::chain;
 use cluster_model::TaskId;
 use cluster_pb::control::v1::copy_files::Action;
-use cluster_pb::control::v1::exec_request::Item as Said;
-use cluster_pb::control::v1::exec_response::Item as Tell;
+use cluster_pb::control::v1::exec_request::Item as FromUser;
+use cluster_pb::control::v1::exec_response::Item as ToUser;
 use cluster_pb::control::v1::{
     self as control, ExecEnded, ExecRequest, ExecStart, ExecStarted, PackFiles, UnpackFiles,
 };
@@ -31,7 +31,7 @@ const CHUNK: usize = 32 * 1024;
 const START_MAX: Duration = Duration::from_secs(60);
 /// A copy that lost its user may take so long to remove what it has not finished.
 const TIDY_MAX: Duration = Duration::from_secs(5);
-/// What a shell answers for a program that was killed, as all are when their container ends.
+/// What a shell reports for a program that was killed, as all are when their container ends.
 const KILLED: u32 = 128 + 9;
 
 /// Runs it to its end. Fails when the user has left; the program is gone then.
@@ -74,7 +74,7 @@ pub async fn run(
 async fn wants_out(said: &mut Streaming<ExecRequest>) -> Result<(), String> {
     loop {
         match next(said).await? {
-            Some(Said::Signal(_)) => return Ok(()),
+            Some(FromUser::Signal(_)) => return Ok(()),
             Some(_) => {}
             None => return Err("the user has left".to_owned()),
         }
@@ -100,9 +100,9 @@ async fn run_in(
         }
     };
     let left = |_: Left| "the user has left".to_owned();
-    user.tell(Tell::Started(ExecStarted {})).await.map_err(left)?;
+    user.send(ToUser::Started(ExecStarted {})).await.map_err(left)?;
     if reads {
-        user.tell(Tell::Credit(INPUT_MAX as u64)).await.map_err(left)?;
+        user.send(ToUser::Credit(INPUT_MAX as u64)).await.map_err(left)?;
     }
     let ExecSession { stdin, stdout, stderr, exit, signals, terminal } = session;
     let control = Control { signals, terminal };
@@ -111,7 +111,7 @@ async fn run_in(
     let unread = AtomicUsize::new(0);
     let ending = async {
         let outputs = async {
-            tokio::try_join!(copy(stdout, user, Tell::Stdout), copy(stderr, user, Tell::Stderr))
+            tokio::try_join!(copy(stdout, user, ToUser::Stdout), copy(stderr, user, ToUser::Stderr))
         };
         let (exit, outputs) = tokio::join!(exit, outputs);
         outputs.map_err(left)?;
@@ -204,17 +204,17 @@ fn ended(exit: Result<ExecExit, Error>) -> ExecEnded {
 async fn copy(
     mut output: impl AsyncRead + Unpin,
     user: &User,
-    tell: fn(Vec<u8>) -> Tell,
+    wrap: fn(Vec<u8>) -> ToUser,
 ) -> Result<(), Left> {
     let mut chunk = vec![0; CHUNK];
     // An output that cannot be read has ended.
     while let Ok(length @ 1..) = output.read(&mut chunk).await {
-        user.tell(tell(chunk[..length].to_vec())).await?;
+        user.send(wrap(chunk[..length].to_vec())).await?;
     }
     Ok(())
 }
 
-/// Does what the user says until the user has left; answers how that was seen.
+/// Handles the user's messages until the user has left; returns how that was noticed.
 async fn hear(
     said: &mut Streaming<ExecRequest>,
     input: mpsc::UnboundedSender<Vec<u8>>,
@@ -224,27 +224,27 @@ async fn hear(
     let mut input = Some(input);
     loop {
         match next(said).await {
-            Ok(Some(Said::Input(bytes))) if !bytes.is_empty() => {
+            Ok(Some(FromUser::Input(bytes))) if !bytes.is_empty() => {
                 if unread.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len() > INPUT_MAX {
                     return "the user sent more input than was allowed".to_owned();
                 }
                 // A program that reads nothing any more loses nothing.
                 let _ = input.as_ref().map(|input| input.send(bytes));
             }
-            Ok(Some(Said::EndOfInput(_))) => input = None,
-            Ok(Some(Said::Signal(number))) => {
+            Ok(Some(FromUser::EndOfInput(_))) => input = None,
+            Ok(Some(FromUser::Signal(number))) => {
                 if let Some(signal) = u8::try_from(number).ok().and_then(Signal::new) {
                     // Beyond so many at once, one more or less is not noticed.
                     let _ = control.signals.try_send(signal);
                 }
             }
-            Ok(Some(Said::Resize(to))) => {
+            Ok(Some(FromUser::Resize(to))) => {
                 if let Some(terminal) = &control.terminal {
                     // One that is gone has no size.
                     let _ = terminal.resize(size(to));
                 }
             }
-            Ok(Some(Said::Start(_) | Said::Input(_))) => {}
+            Ok(Some(FromUser::Start(_) | FromUser::Input(_))) => {}
             Ok(None) => return "the user has left".to_owned(),
             Err(reason) => return reason,
         }
@@ -260,12 +260,12 @@ async fn feed(
 ) -> std::convert::Infallible {
     if let Some(mut stdin) = stdin {
         while let Some(bytes) = waiting.recv().await {
-            // A program that has closed its input shall get no more; it goes on.
+            // A program that has closed its input gets no more; it goes on.
             if stdin.write_all(&bytes).await.is_err() {
                 break;
             }
             unread.fetch_sub(bytes.len(), Ordering::Relaxed);
-            if user.tell(Tell::Credit(bytes.len() as u64)).await.is_err() {
+            if user.send(ToUser::Credit(bytes.len() as u64)).await.is_err() {
                 break;
             }
         }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use cluster_daemon::chain;
 use cluster_image::{Image, Phase, Progress, Reference};
 use cluster_model::TaskId;
-use cluster_pb::control::v1::exec_response::Item as Tell;
+use cluster_pb::control::v1::exec_response::Item as ToUser;
 use cluster_pb::control::v1::{ExecEnded, ExecStart};
 use cluster_runtime::{ContainerId, ContainerSpec, ImageRoot, Mount, Options, State};
 use tokio::sync::watch;
@@ -87,23 +87,23 @@ async fn remove(node: &Node, id: &ContainerId) {
     }
 }
 
-/// The image; the user is told when that takes a pull. Safe to stop waiting for.
+/// The image; the user is notified when that takes a pull. Safe to stop waiting for.
 pub(super) async fn fetch(node: &Node, image: &str, user: &User) -> Result<Image, ExecEnded> {
     let reference: &Reference = &image.parse().map_err(|error| unknown(chain(&error)))?;
     let (sender, mut progress) = watch::channel(Progress::default());
     let ensure = node.parts.images.ensure(reference, sender);
-    let tell = async {
+    let send = async {
         let pulls = |progress: &Progress| progress.phase == Phase::Pulling;
         if progress.wait_for(pulls).await.is_ok() {
             let text = format!("{} pulls {reference}\n", node.name);
             // One who has left is noticed elsewhere.
-            let _ = user.tell(Tell::Stderr(text.into_bytes())).await;
+            let _ = user.send(ToUser::Stderr(text.into_bytes())).await;
         }
         std::future::pending().await
     };
     let fetched = tokio::select! {
         fetched = ensure => fetched,
-        never = tell => never,
+        never = send => never,
     };
     fetched.map_err(|error| unknown(chain(&error)))
 }

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, timeout};
 
 use crate::node::data_dir::DataDir;
-use crate::node::{Node, Stored};
+use crate::node::{Node, StoreAccess};
 
 /// How often the disk is looked at.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub async fn keep_room(node: Arc<Node>, kept: Arc<KeptByServices>, limit: u8) {
 async fn make_room(
     data: &DataDir,
     by_services: &KeptByServices,
-    Stored { store, .. }: Stored<'_>,
+    StoreAccess { store, .. }: StoreAccess<'_>,
     limit: u8,
 ) -> Result<(), cluster_image::Error> {
     let space = store.space().await?;

@@ -48,7 +48,7 @@ pub enum Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Answer {
+enum Reply {
     /// Lines for the user.
     Done(Vec<String>),
     Refused(String),
@@ -201,10 +201,10 @@ async fn answer(mut stream: UnixStream, store: &ImageStore, data: &DataDir) -> s
     tokio::time::timeout(CALLER_PATIENCE, reader.read_until(b'\n', &mut line)).await??;
     let answer = match serde_json::from_slice(&line) {
         Ok(request) => match execute(store, data, request).await {
-            Ok(lines) => Answer::Done(lines),
-            Err(error) => Answer::Refused(chain(&error)),
+            Ok(lines) => Reply::Done(lines),
+            Err(error) => Reply::Refused(chain(&error)),
         },
-        Err(error) => Answer::Refused(format!("the request cannot be understood: {error}")),
+        Err(error) => Reply::Refused(format!("the request cannot be understood: {error}")),
     };
     let mut text = serde_json::to_vec(&answer)?;
     text.push(b'\n');
@@ -214,7 +214,7 @@ async fn answer(mut stream: UnixStream, store: &ImageStore, data: &DataDir) -> s
 /// The caller's side; blocking.
 pub fn ask(data: &DataDir, request: &Request) -> Result<Vec<String>, Error> {
     let failed = |source| Error::Ask { dir: data.root().to_owned(), source };
-    let talk = || -> std::io::Result<Answer> {
+    let talk = || -> std::io::Result<Reply> {
         let (near, _held) = near(data.root())?;
         let mut stream = BlockingStream::connect(near)?;
         let mut text = serde_json::to_vec(request)?;
@@ -225,8 +225,8 @@ pub fn ask(data: &DataDir, request: &Request) -> Result<Vec<String>, Error> {
         Ok(serde_json::from_slice(&line)?)
     };
     match talk().map_err(failed)? {
-        Answer::Done(lines) => Ok(lines),
-        Answer::Refused(error) => Err(Error::Refused(error)),
+        Reply::Done(lines) => Ok(lines),
+        Reply::Refused(error) => Err(Error::Refused(error)),
     }
 }
 

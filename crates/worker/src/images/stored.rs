@@ -9,7 +9,7 @@ use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::watch;
 
-use crate::node::{Images, Stored};
+use crate::node::{Images, StoreAccess};
 
 /// The image store and how registries are reached.
 pub struct StoredImages {
@@ -31,8 +31,8 @@ impl Images for StoredImages {
             .await
     }
 
-    fn stored(&self) -> Option<Stored<'_>> {
-        Some(Stored { store: &self.store, registries: &self.registries })
+    fn stored(&self) -> Option<StoreAccess<'_>> {
+        Some(StoreAccess { store: &self.store, registries: &self.registries })
     }
 
     fn log_in(&self, logins: pb::Logins) {

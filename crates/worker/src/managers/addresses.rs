@@ -1,5 +1,5 @@
-//! Where managers are: what the command line said and what managers have said since, in a random
-//! order so that workers spread over them.
+//! The managers' addresses: those from the command line and those that managers have sent since, in a random order so
+//! that workers spread over them.
 
 use std::sync::Mutex;
 
@@ -12,22 +12,23 @@ use crate::node::data_dir::DataDir;
 
 pub struct Managers {
     data: DataDir,
-    known: Mutex<Known>,
+    known: Mutex<AddressBook>,
 }
 
-struct Known {
+struct AddressBook {
     member: Member,
     /// From the command line; tried also when managers name others, which may be out of reach.
     given: Vec<String>,
     order: Vec<String>,
     next: usize,
-    /// Given out last; not given again while there is another.
+    /// Returned last; not returned again while there is another.
     last: String,
 }
 
 impl Managers {
     pub fn new(data: DataDir, member: Member, given: Vec<String>) -> Self {
-        let mut known = Known { member, given, order: Vec::new(), next: 0, last: String::new() };
+        let mut known =
+            AddressBook { member, given, order: Vec::new(), next: 0, last: String::new() };
         known.shuffle();
         Self { data, known: Mutex::new(known) }
     }
@@ -59,7 +60,7 @@ impl Managers {
         }
     }
 
-    /// Takes the managers' word and remembers it for the next start.
+    /// Replaces the addresses by those that a manager sent, and saves them for the next start.
     pub fn learn(&self, addresses: Vec<String>) {
         let mut known = lock(&self.known);
         if !known.member.learn(addresses) {
@@ -75,7 +76,7 @@ impl Managers {
     }
 }
 
-impl Known {
+impl AddressBook {
     fn shuffle(&mut self) {
         let mut order = self.member.managers.clone();
         order.shuffle(&mut rand::rng());

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::transport::Channel;
 
 use crate::images::{Logins, in_use, keep, reason};
-use crate::node::{Node, Stored};
+use crate::node::{Node, StoreAccess};
 use crate::volumes::measuring::measure;
 
 /// Requests that are worked on at once; others wait.
@@ -70,7 +70,7 @@ async fn handle(
     }
     let refused = |error: cluster_image::Error| chain(&error);
     let nothing = || "this worker has no image store".to_owned();
-    let Stored { store, registries } = node.parts.images.stored().ok_or_else(nothing)?;
+    let StoreAccess { store, registries } = node.parts.images.stored().ok_or_else(nothing)?;
     let mut reply = pb::ImageReply::default();
     match request.ask {
         Some(Ask::Resolve(image)) => {

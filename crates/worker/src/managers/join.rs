@@ -60,7 +60,7 @@ pub enum Error {
     )]
     Unreachable { addresses: String, patience: Duration, last: String },
     #[error("what the manager at {address} answered is not a usable identity")]
-    Answer {
+    Response {
         address: String,
         #[source]
         source: IdentityError,
@@ -72,7 +72,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Nobody answered; everything else is a refusal.
+    /// No manager could be reached; everything else is a refusal.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
     }
@@ -96,9 +96,8 @@ pub fn token(text: &str) -> Result<JoinToken, Error> {
     Ok(token)
 }
 
-/// The identity kept in `dir`, expired or not, `None` before the first join. A token, when given
-/// beside it, must be of the same cluster, also of a CA that was replaced since: else somebody took
-/// the wrong folder.
+/// The identity kept in `dir`, expired or not, `None` before the first join. A token, when given beside it, must be of
+/// the same cluster, though its CA may have been replaced since: otherwise this is the wrong folder.
 pub fn kept(dir: &Path, given: Option<&JoinToken>) -> Result<Option<Identity>, Error> {
     let shown = || dir.display().to_string();
     let identity = match Identity::load_any_age(dir) {
@@ -118,11 +117,11 @@ pub fn kept(dir: &Path, given: Option<&JoinToken>) -> Result<Option<Identity>, E
     Ok(Some(identity))
 }
 
-/// Joins through any of the addresses; gives the new identity and where managers are.
+/// Joins through any of the addresses; returns the new identity and the managers' addresses.
 ///
-/// *On failure*: addresses that do not answer are tried again until `patience` is over; a refusal
-/// ends the attempt at once, because trying again would not change it. `key` is the same each time, also
-/// after a restart: by it managers know a repeat, whose name they took down before the answer was lost.
+/// *On failure*: addresses that do not respond are tried again until `patience` is over; a refusal ends the attempt at
+/// once, because trying again would not change it. `key` is the same each time, also after a restart: managers
+/// recognise a repeat by it, if they recorded the name and their response was lost.
 pub async fn join(
     addresses: &[String],
     token: &JoinToken,
@@ -176,10 +175,10 @@ async fn try_join(
         now_ms: cluster_identity::now_unix() * 1000,
     };
     let refused = |status| Error::Refused { address: address.into(), status: Box::new(status) };
-    let answer = CaClient::new(channel).join(request).await.map_err(refused)?.into_inner();
-    let JoinResponse { chain, ca, managers, .. } = answer;
+    let response = CaClient::new(channel).join(request).await.map_err(refused)?.into_inner();
+    let JoinResponse { chain, ca, managers, .. } = response;
     let identity = Identity::new(chain, key.key_pem.clone(), ca)
-        .map_err(|source| Error::Answer { address: address.into(), source })?;
+        .map_err(|source| Error::Response { address: address.into(), source })?;
     let seen = tls.seen_ca().map(|seen| seen.cluster_id).unwrap_or_default();
     if seen != identity.cluster_id {
         let signed = identity.cluster_id;
@@ -188,7 +187,7 @@ async fn try_join(
     Ok((identity, managers))
 }
 
-/// The manager may be starting or the network be on its way.
+/// The manager may be starting, or the network coming up.
 fn may_pass(error: &ConnectError) -> bool {
     matches!(
         error,

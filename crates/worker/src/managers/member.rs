@@ -78,7 +78,7 @@ impl Member {
         Ok(durable::replace(&dir.member(), &bytes)?)
     }
 
-    /// Takes the managers' word on where they are; true if that was news.
+    /// Replaces the managers' addresses; returns whether they changed.
     pub fn learn(&mut self, mut managers: Vec<String>) -> bool {
         managers.sort();
         managers.dedup();

@@ -1,4 +1,4 @@
-//! When the core of the worker last went round.
+//! When the worker's main loop last ran.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -6,8 +6,7 @@ use std::time::Duration;
 use cluster_daemon::lock;
 use tokio::time::Instant;
 
-/// Beaten by the loop that keeps the session, every few seconds whatever happens, and read by the
-/// watchdog.
+/// Updated by the loop that keeps the session, every few seconds whatever happens, and read by the watchdog.
 #[derive(Debug)]
 pub struct Pulse(Mutex<Instant>);
 

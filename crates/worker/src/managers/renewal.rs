@@ -1,15 +1,14 @@
 //! A fresh certificate in time, without a restart: connections that are open go on, the next ones
 //! use the new identity.
 //!
-//! A renewal is due at an age, when the managers want other CAs, or when they want certificates that
-//! end sooner. A certificate that expired, because the machine was off or asleep, cannot be shown to
-//! anybody, nor can one that a manager signed whose clock was ahead; its key still proves who asks, so a
-//! manager takes the node back (`Recover`), with its id and its containers. What is not valid now is not
-//! taken in the first place.
+//! A renewal is due at an age, when the managers want other CAs, or when they want certificates that end sooner. A
+//! certificate cannot be used if it expired while the machine was off or asleep, or if the clock of the manager that
+//! signed it was ahead. Its key still identifies the node, so a manager takes the node back (`Recover`), with its id
+//! and its containers. A new certificate that is not valid now is not accepted in the first place.
 //!
-//! A certificate has to be valid by the managers' clock and by this machine's, which may be behind by more than it
-//! lives. So the managers' date counts as well, as a session hears it; and before there is one, a manager that
-//! refuses the certificate is believed.
+//! A certificate has to be valid by the managers' clock and by this machine's, which may be behind by more than its
+//! lifetime. So the managers' date counts as well, as a session receives it; and before there is one, a manager's
+//! refusal of the certificate is trusted.
 
 mod calls;
 
@@ -22,22 +21,22 @@ use cluster_identity::{CaDigest, Identity, Leaf, TlsIdentity, now_unix, renew_at
 use tokio::sync::watch;
 
 use crate::managers::Managers;
-use crate::managers::trust::{Date, WantedCertificate, Word};
+use crate::managers::trust::{Date, TrustState, WantedCertificate};
 
-/// The clock is looked at so often, because it may be set.
-const LOOK_PERIOD: Duration = Duration::from_secs(10);
-/// What all nodes are told at once they do not do at once.
+/// The clock is checked this often, because it may be set.
+const CHECK_PERIOD: Duration = Duration::from_secs(10);
+/// All nodes receive a change at once; their renewals are spread over this time.
 const SPREAD: Duration = Duration::from_secs(2);
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// What a look at certificate and clock comes to.
+/// What to do, given certificate and clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     /// Nothing for so many seconds.
     Wait(u64),
     Renew,
-    /// It expired, or is not valid yet: it cannot be shown.
+    /// It expired, or is not valid yet: it cannot be used.
     Recover,
 }
 
@@ -48,7 +47,7 @@ struct Dates {
     there: u64,
 }
 
-fn look(leaf: &Leaf, dates: Dates, jitter: f64, is_wanted: bool) -> Next {
+fn next_step(leaf: &Leaf, dates: Dates, jitter: f64, is_wanted: bool) -> Next {
     let Dates { here, there } = dates;
     // The clock that is ahead is the first to show the end. It had its lead when the certificate was made, too.
     let (now, lead) = (here.max(there), here.saturating_sub(there));
@@ -81,24 +80,24 @@ pub async fn run(
     tls: TlsIdentity,
     dir: PathBuf,
     managers: Arc<Managers>,
-    mut heard: watch::Receiver<Word>,
+    mut trust: watch::Receiver<TrustState>,
 ) {
     let jitter = rand::random();
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     let mut failures = 0u32;
-    // The CAs that a change of the CA was told of last.
+    // The CAs that were last confirmed to the managers during a CA rotation.
     let mut confirmed: Option<Vec<CaDigest>> = None;
-    // Whoever signs tells the date, too: what a session heard may be old and wrong.
+    // A new certificate shows its signer's date too: the one that a session received may be old and wrong.
     let mut signed: Option<Date> = None;
     let mut is_fresh = false;
     loop {
-        let word = heard.borrow_and_update().clone();
+        let state = trust.borrow_and_update().clone();
         let (identity, leaf, now) = (tls.identity(), tls.leaf(), now_unix());
-        let fits = is_wanted(&identity, &leaf, now, word.wanted.as_ref());
-        let dates = Dates { here: now, there: signed.max(word.date).map_or(now, Date::now) };
-        let next = match word.refused == Some(leaf.not_after) {
+        let fits = is_wanted(&identity, &leaf, now, state.wanted.as_ref());
+        let dates = Dates { here: now, there: signed.max(state.date).map_or(now, Date::now) };
+        let next = match state.refused == Some(leaf.not_after) {
             true => Next::Recover,
-            false => look(&leaf, dates, jitter, fits),
+            false => next_step(&leaf, dates, jitter, fits),
         };
         if is_fresh && !matches!(next, Next::Wait(_)) {
             // The next one may be no better.
@@ -107,19 +106,19 @@ pub async fn run(
             continue;
         }
         let trusted = identity.ca_digests();
-        let owes = fits && word.wanted.is_some_and(|wanted| wanted.confirm);
+        let owes = fits && state.wanted.is_some_and(|wanted| wanted.confirm);
         let done = match next {
             Next::Wait(_) if owes && confirmed.as_ref() != Some(&trusted) => {
-                let told = calls::confirm(&tls, &managers).await;
-                told.map(|()| confirmed = Some(trusted))
+                let sent = calls::confirm(&tls, &managers).await;
+                sent.map(|()| confirmed = Some(trusted))
             }
             Next::Wait(seconds) => {
                 backoff.reset();
                 is_fresh = false;
-                let left = LOOK_PERIOD.min(Duration::from_secs(seconds));
+                let left = CHECK_PERIOD.min(Duration::from_secs(seconds));
                 tokio::select! {
                     () = tokio::time::sleep(left) => {}
-                    changed = heard.changed() => match changed {
+                    changed = trust.changed() => match changed {
                         Ok(()) => tokio::time::sleep(SPREAD.mul_f64(rand::random())).await,
                         // The session is over for good; certificates age nevertheless.
                         Err(_) => tokio::time::sleep(left).await,

@@ -1,13 +1,12 @@
-//! The one stream to a manager: says what this machine is and what becomes of its tasks, hears what
-//! to run.
+//! The one stream to a manager: it sends this machine's description and the status of its tasks, and receives what to
+//! run.
 //!
-//! *Flow*: hello; then heartbeats, reports and acknowledgements out, assignments, endpoints and
-//! requests in. Any manager will do; when one is lost, or says something older than what is known
-//! here, the next one is dialled, with back-off and jitter.
+//! *Flow*: hello; then heartbeats, reports and acknowledgements out, assignments, endpoints and requests in. Any
+//! manager will do; when one is lost, or sends something older than what is known here, the next one is dialled, with
+//! back-off and jitter.
 //!
-//! *Guarantees*: assignments are on disk before anybody acts on them. Nothing here ends a container
-//! because a manager is silent: the supervisors of tasks that want that do (see
-//! [`crate::contact`]).
+//! *Guarantees*: assignments are on disk before they are acted on. Nothing here ends a container because a manager is
+//! silent: the supervisors of tasks that want that do (see [`crate::contact`]).
 //!
 //! *On failure*: a manager that is gone closes the connection or stops answering pings; both end
 //! the session within two seconds, and later where sessions keep ending that way: the managers may
@@ -55,10 +54,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const OPEN_TIMEOUT_MAX: Duration = Duration::from_secs(10);
-/// Together they bound how long a manager may be gone unnoticed. While heartbeats are answered, once
-/// a second, no ping is sent. With a timeout of one second, the workers of a manager that lost power
-/// would reach another one 2.1 s after its last word, but their leases may end 2.0 s after it: the leader
-/// may not have heard of the last heartbeat.
+/// Together they bound how long a manager may be gone unnoticed. While heartbeats are acknowledged, once a second, no
+/// ping is sent. With a timeout of one second, the workers of a manager that lost power would reach another one 2.1 s
+/// after its last message, but their leases may end 2.0 s after it: the last heartbeat may not have reached the leader.
 const PING_PERIOD: Duration = Duration::from_millis(1100);
 const PING_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long containers may take to stop when the node was removed.
@@ -89,7 +87,7 @@ pub struct Agent {
     pub following: Arc<Following>,
     pub scope: Scope,
     pub programs: Arc<exec::Programs>,
-    /// When a manager said something last in the present session, or that session began.
+    /// When the present session received its last message, or began.
     pub last_received: Instant,
 }
 
@@ -133,7 +131,7 @@ impl Agent {
         }
     }
 
-    /// The managers have let go of everything here.
+    /// Stops all tasks of a node that was removed.
     async fn leave(&mut self) {
         tracing::warn!("this node was removed from the cluster; stopping its containers");
         self.tasks.follow(&Table::default()).await;

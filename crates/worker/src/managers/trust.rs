@@ -1,6 +1,6 @@
-//! What managers say of certificates: which CAs count, how long certificates live, who was removed.
+//! What managers send about certificates: which CAs count, how long certificates live, which nodes were removed.
 //!
-//! The session takes it in; the renewal acts on it.
+//! The session receives it; the renewal acts on it.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::contact::Moment;
 use crate::node::Balancers;
 
-/// Clocks that differ by less are nothing to speak of.
+/// Clocks that differ by less are not worth a warning.
 const NOTABLE_S: u64 = 60;
 
 /// What the managers want of this node's certificate.
@@ -25,53 +25,53 @@ pub struct WantedCertificate {
     pub confirm: bool,
 }
 
-/// The managers' date, as one of them told it. The greater one was told later.
+/// The managers' date, as one of them sent it. The greater one was received later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Date {
-    told: Moment,
+    received: Moment,
     seconds: u64,
 }
 
 impl Date {
-    /// Told just now.
+    /// Received just now.
     pub fn new(seconds: u64) -> Self {
-        Self { told: Moment::now(), seconds }
+        Self { received: Moment::now(), seconds }
     }
 
     /// What it is by now.
     pub fn now(self) -> u64 {
-        self.seconds.saturating_add(self.told.elapsed_ms() / 1000)
+        self.seconds.saturating_add(self.received.elapsed_ms() / 1000)
     }
 }
 
-/// What managers have said to this process.
+/// What this process has received from managers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Word {
+pub struct TrustState {
     pub wanted: Option<WantedCertificate>,
     pub date: Option<Date>,
     /// The end of a certificate of this node that one of them refused for its dates.
     pub refused: Option<u64>,
 }
 
-/// Takes in what a session hears.
+/// Applies what a session receives.
 pub struct Trust {
     tls: TlsIdentity,
     balancers: Arc<dyn Balancers>,
-    word: watch::Sender<Word>,
+    state: watch::Sender<TrustState>,
     removed: HashSet<String>,
 }
 
 impl Trust {
     pub fn new(tls: TlsIdentity, balancers: Arc<dyn Balancers>) -> Self {
-        Self { tls, balancers, word: watch::Sender::default(), removed: HashSet::new() }
+        Self { tls, balancers, state: watch::Sender::default(), removed: HashSet::new() }
     }
 
-    /// Becomes what was heard last.
-    pub fn word(&self) -> watch::Receiver<Word> {
-        self.word.subscribe()
+    /// Follows what was received last.
+    pub fn subscribe(&self) -> watch::Receiver<TrustState> {
+        self.state.subscribe()
     }
 
-    /// A manager says what date it has, in milliseconds; 0: it is of an earlier release.
+    /// A manager sent its date, in milliseconds; 0: it is of an earlier release.
     pub fn take_date(&self, date_ms: u64) {
         let (theirs, ours) = (date_ms / 1000, now_unix());
         if theirs == 0 {
@@ -81,17 +81,18 @@ impl Trust {
         if seconds >= NOTABLE_S {
             tracing::warn!(seconds, ahead, "this machine's clock is not that of the managers");
         }
-        self.word.send_modify(|word| word.date = Some(Date::new(theirs)));
+        self.state.send_modify(|state| state.date = Some(Date::new(theirs)));
     }
 
     /// A manager refused this node's certificate as expired, or not valid yet.
     pub fn refused(&self) {
         let refused = Some(self.tls.leaf().not_after);
-        self.word.send_if_modified(|word| std::mem::replace(&mut word.refused, refused) != refused);
+        self.state
+            .send_if_modified(|state| std::mem::replace(&mut state.refused, refused) != refused);
     }
 
-    pub async fn take(&mut self, heard: pb::Trust) {
-        let removed: HashSet<String> = heard.revoked.into_iter().collect();
+    pub async fn take(&mut self, message: pb::Trust) {
+        let removed: HashSet<String> = message.revoked.into_iter().collect();
         self.tls.deny(removed.clone());
         for node in removed.difference(&self.removed) {
             tracing::info!(node_id = node, "a node was removed; its connections are cut");
@@ -100,8 +101,8 @@ impl Trust {
             self.balancers.remove_nodes(&removed).await;
         }
         self.removed = removed;
-        let pb::Trust { cas, cert_validity_s, confirm, .. } = heard;
+        let pb::Trust { cas, cert_validity_s, confirm, .. } = message;
         let wanted = Some(WantedCertificate { cas, cert_validity_s, confirm });
-        self.word.send_modify(|word| word.wanted = wanted);
+        self.state.send_modify(|state| state.wanted = wanted);
     }
 }

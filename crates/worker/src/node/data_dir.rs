@@ -8,8 +8,8 @@
 //! | `member.json` | name, count of starts, known managers |
 //! | `wireguard.json` | private key for encrypted networks |
 //! | `assignments` | what this node is to run |
-//! | `contact` | when a manager last heard this node |
-//! | `endpoints` | what the balancers were last told |
+//! | `contact` | the last contact with a manager |
+//! | `endpoints` | what the balancers last followed |
 //! | `images/` | the image store |
 //! | `containers/` | what the runtime keeps of containers, their output included |
 //! | `tasks/<id>/` | how far a task came, and its `/etc/hosts` and the like |

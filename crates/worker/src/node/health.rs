@@ -41,7 +41,7 @@ impl Health {
         Watched { health: self, id }
     }
 
-    /// What the managers want cannot be taken in. Answers whether that is news.
+    /// The assignments cannot be saved. Returns whether that is new.
     pub fn fails(&self, reason: &str) -> bool {
         let mut failure = lock(&self.failure);
         failure.replace(reason.to_owned()).as_deref() != Some(reason)
@@ -52,7 +52,7 @@ impl Health {
         lock(&self.failure).is_some()
     }
 
-    /// It can be taken in. Answers whether that is news.
+    /// They can be saved. Returns whether that is new.
     pub fn works(&self) -> bool {
         lock(&self.failure).take().is_some()
     }

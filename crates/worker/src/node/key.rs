@@ -40,8 +40,8 @@ struct Stored {
     private_key: String,
 }
 
-/// The kept key. A new one will do in place of one that is lost or damaged: others hear of it when this node next
-/// says hello.
+/// The kept key. A new one will do in place of one that is lost or damaged: others learn of it with this node's next
+/// hello.
 pub fn load_or_make(dir: &DataDir) -> Result<PrivateKey, Error> {
     let path = dir.wireguard();
     if let Some(bytes) = durable::read(&path)? {

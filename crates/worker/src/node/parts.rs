@@ -32,8 +32,8 @@ pub trait Images: Send + Sync {
         progress: watch::Sender<Progress>,
     ) -> Result<Image, cluster_image::Error>;
 
-    /// The store behind, about which managers may ask; none: there is none.
-    fn stored(&self) -> Option<Stored<'_>> {
+    /// The image store, for requests of managers; none on a simulated machine.
+    fn stored(&self) -> Option<StoreAccess<'_>> {
         None
     }
 
@@ -43,7 +43,7 @@ pub trait Images: Send + Sync {
 
 /// The store behind a worker, and how registries are reached.
 #[derive(Clone, Copy)]
-pub struct Stored<'a> {
+pub struct StoreAccess<'a> {
     pub store: &'a ImageStore,
     pub registries: &'a RegistryOptions,
 }
@@ -71,14 +71,14 @@ impl Attached {
     }
 }
 
-/// What the files of a container say of others.
+/// What a container's `/etc/hosts` needs to name others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Neighbourhood {
     /// The machine's address for containers.
     pub machine: Ipv4Addr,
 }
 
-/// What managers say of a container's place.
+/// A container's place in the cluster's networks, as managers assign it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     /// Its addresses with their networks, the main one first; never none.
@@ -86,7 +86,7 @@ pub struct Place {
     /// Id of the service that it belongs to.
     pub service: String,
     pub slot: u32,
-    /// Whom to ask about the outside instead of the machine's resolvers.
+    /// Name servers for outside names, instead of the machine's.
     pub resolvers: Vec<IpAddr>,
     /// Domains in which the container searches for names.
     pub search: Vec<String>,
@@ -100,8 +100,8 @@ pub struct NetworkError(pub String);
 /// The network that containers of this node live on.
 #[async_trait]
 pub trait Network: Send + Sync {
-    /// Gives a container its place, on the node's own bridge if managers named none; the same answer again
-    /// for one that has it.
+    /// Gives a container its place, on the node's own bridge if managers named none; returns the same again for one
+    /// that has it.
     async fn attach(&self, id: &str, place: Option<Place>) -> Result<Attached, NetworkError>;
     /// Takes it away; none is fine.
     async fn detach(&self, id: &str) -> Result<(), NetworkError>;
@@ -109,14 +109,14 @@ pub trait Network: Send + Sync {
     async fn unheard(&self, _id: &str, _ports: &[u16]) -> String {
         String::new()
     }
-    /// Keeps what `live` has, removes the rest. Once, before any `attach`. `places` is what managers said of tasks
-    /// before this process began.
+    /// Keeps what `live` has, removes the rest. Once, before any `attach`. `places` is what managers assigned before
+    /// this process began.
     async fn recover(
         &self,
         live: &HashSet<String>,
         places: &HashMap<String, Place>,
     ) -> Result<HashMap<String, Attached>, NetworkError>;
-    /// Learns who is where in the cluster's networks. New connections go there when this returns.
+    /// Follows the addresses in the cluster's networks. New connections go there when this returns.
     async fn follow(&self, _networks: &Arc<Networks>) -> bool {
         true
     }
@@ -154,14 +154,14 @@ pub trait Network: Send + Sync {
 /// Whatever listens on published ports.
 #[async_trait]
 pub trait Balancers: Send + Sync {
-    /// Follows a picture and says which version is followed then.
+    /// Follows these endpoints, and returns the version that is in effect then.
     async fn apply(&self, endpoints: Arc<Endpoints>) -> u64;
     /// The container of `task` runs here at this address.
     async fn set_local(&self, task: &str, ip: Ipv4Addr);
     async fn remove_local(&self, task: &str);
-    /// No other containers run here; some may have ended while nobody looked.
+    /// No other containers run here; some may have ended while no worker ran.
     async fn keep_local(&self, _tasks: &HashSet<String>) {}
-    /// Connections that the task's container closed although it was asked something there.
+    /// Connections that the task's container closed without replying to a request.
     async fn unanswered(&self, _task: &str) -> usize {
         0
     }
@@ -181,7 +181,7 @@ pub trait Balancers: Send + Sync {
     async fn remove_nodes(&self, _nodes: &HashSet<String>) {}
 }
 
-/// Who answers questions of containers about names.
+/// The resolver of containers.
 #[async_trait]
 pub trait Names: Send + Sync {
     /// From now on these are the names.

@@ -1,9 +1,9 @@
 //! Tasks with an address of the cluster, behind this node's router; the others on the bridge.
 //!
-//! *Flow*: managers say who is where ([`Routed::follow`]), supervisors which tasks are here. Both go into one
-//! value for the router and one for the resolver, whenever either changes.
+//! *Flow*: managers send the cluster's addresses ([`Routed::follow`]), supervisors the tasks that are here. Both go
+//! into one value for the router and one for the resolver, whenever either changes.
 //! *Guarantees*: [`Network::follow`] returns when new connections go where the picture says. Nothing of a
-//! predecessor's tasks is touched before [`Network::recover`] told which live.
+//! predecessor's tasks is touched before [`Network::recover`] has named those that live.
 
 mod picture;
 
@@ -27,7 +27,7 @@ use super::{Attached, Names, Neighbourhood, Network, NetworkError, Place};
 use crate::networks::Networks;
 use picture::{directory, wanted};
 
-/// Managers tell of a task and of its address in two messages.
+/// Managers send a task and its address in two messages.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
 /// An older task that had the address may still be ending here.
 const FREE_WITHIN: Duration = Duration::from_secs(60);
@@ -104,7 +104,7 @@ impl Inner {
     }
 
     /// Makes router and resolver follow. Returns which tasks have no cable, and why.
-    async fn tell(&self, tasks: &BTreeMap<String, Here>) -> Result<Unconnected, NetworkError> {
+    async fn apply(&self, tasks: &BTreeMap<String, Here>) -> Result<Unconnected, NetworkError> {
         let told = self.told.borrow().clone();
         if told.networks.is_empty() {
             return Ok(Unconnected::new());
@@ -115,9 +115,9 @@ impl Inner {
         self.router.want(wanted).await.map_err(|error| NetworkError(chain(&error)))
     }
 
-    /// As [`Inner::tell`], for whoever waits for no single task. Returns whether it is in effect.
+    /// As [`Inner::apply`], for callers that wait for no single task. Returns whether it is in effect.
     async fn follow(&self, tasks: &BTreeMap<String, Here>) -> bool {
-        match self.tell(tasks).await {
+        match self.apply(tasks).await {
             Ok(unconnected) => {
                 for (task_id, error) in unconnected {
                     tracing::warn!(task_id, error = %chain(&error), "a task has no network");
@@ -131,7 +131,7 @@ impl Inner {
         }
     }
 
-    /// Notes what managers say of a task that was taken over. False: it is a new one.
+    /// Notes the place that managers sent for a task that was taken over. False: it is a new one.
     async fn learn(&self, id: &str, here: &Here) -> bool {
         let mut tasks = self.tasks.lock().await;
         let Some(known) = tasks.as_mut().and_then(|tasks| tasks.get_mut(id)) else { return false };
@@ -146,7 +146,7 @@ impl Inner {
         self.reserve(id, here).await?;
         let tasks = self.tasks.lock().await;
         let Some(tasks) = tasks.as_ref() else { return Ok(()) };
-        match self.tell(tasks).await?.remove(id) {
+        match self.apply(tasks).await?.remove(id) {
             Some(error) => Err(NetworkError(chain(&error))),
             None => Ok(()),
         }

@@ -106,7 +106,7 @@ impl Network for SimulatedNetwork {
     }
 }
 
-/// Remembers what it was told.
+/// Remembers the calls that it received.
 #[derive(Default)]
 pub struct SimulatedBalancers {
     followed: Mutex<Arc<Endpoints>>,

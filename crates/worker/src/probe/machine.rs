@@ -9,7 +9,7 @@ use std::fmt;
 use cluster_model::spec::Probe;
 
 use super::plan::Plan;
-use super::track::{Track, Verdict};
+use super::track::{Track, TrackVerdict};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
@@ -149,23 +149,23 @@ impl Machine {
             self.reason = Some(format!("{kind}: {why}"));
         }
         match (kind, verdict) {
-            (_, Verdict::Undecided | Verdict::Passing) => {}
-            (Kind::Startup | Kind::Liveness, Verdict::Failing) if never => {
+            (_, TrackVerdict::Undecided | TrackVerdict::Passing) => {}
+            (Kind::Startup | Kind::Liveness, TrackVerdict::Failing) if never => {
                 self.standing = Standing::Unhealthy(format!(
                     "{why}; no check succeeded in the {} s since the start: if it needs longer, give it \
                      a longer start period",
                     now_ms.div_ceil(1000)
                 ));
             }
-            (Kind::Startup | Kind::Liveness, Verdict::Failing) => {
+            (Kind::Startup | Kind::Liveness, TrackVerdict::Failing) => {
                 self.standing = Standing::Unhealthy(why);
             }
-            (Kind::Readiness, Verdict::Failing) if never && self.plan.ends_nothing => {
+            (Kind::Readiness, TrackVerdict::Failing) if never && self.plan.ends_nothing => {
                 self.standing = Standing::GivenUp(why);
             }
             // What never was ready is starting still.
-            (Kind::Readiness, Verdict::Failing) if self.standing == Standing::Starting => {}
-            (Kind::Readiness, Verdict::Failing) => self.standing = Standing::NotReady(why),
+            (Kind::Readiness, TrackVerdict::Failing) if self.standing == Standing::Starting => {}
+            (Kind::Readiness, TrackVerdict::Failing) => self.standing = Standing::NotReady(why),
         }
     }
 

@@ -14,7 +14,7 @@ const TELLING: u32 = 3;
 
 /// What the results mean so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum TrackVerdict {
     /// It has neither succeeded nor failed often enough.
     Undecided,
     /// It has succeeded, and not failed `retries` times in a row since.
@@ -107,13 +107,13 @@ impl Track {
         self.passed
     }
 
-    pub fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> TrackVerdict {
         if self.failures >= self.retries {
-            Verdict::Failing
+            TrackVerdict::Failing
         } else if self.passed {
-            Verdict::Passing
+            TrackVerdict::Passing
         } else {
-            Verdict::Undecided
+            TrackVerdict::Undecided
         }
     }
 

@@ -19,7 +19,7 @@ use crate::probe::check::SHELL_LABEL;
 use crate::probe::plan;
 use crate::secrets::{self, Secrets};
 use crate::task::{names, options};
-use crate::volumes::holds::{self, Held};
+use crate::volumes::holds::{self, HeldData};
 use crate::volumes::{self, Volumes};
 
 /// Labels that a later start of the worker reads.
@@ -101,7 +101,7 @@ pub fn build(
     spec.read_only_root = wanted.read_only;
     spec.netns.clone_from(&attached.netns);
     spec.labels = wanted.labels.clone();
-    label(&mut spec, assignment, image, Held::of(&node.data, assignment));
+    label(&mut spec, assignment, image, HeldData::of(&node.data, assignment));
     spec.mounts = own_files(node, assignment, &hostname, attached)?;
     for mount in &wanted.mounts {
         let made = user_mount(node, volumes, secrets, assignment, mount)?;
@@ -155,7 +155,7 @@ fn resource_env(assignment: &Assignment) -> Vec<(String, String)> {
         .collect()
 }
 
-fn label(spec: &mut ContainerSpec, assignment: &Assignment, image: &Image, held: Option<Held>) {
+fn label(spec: &mut ContainerSpec, assignment: &Assignment, image: &Image, held: Option<HeldData>) {
     let ours = [
         ("cluster.service", assignment.service.to_string()),
         (SERVICE_LABEL, assignment.service_name.clone()),

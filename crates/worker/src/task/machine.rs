@@ -30,7 +30,7 @@ impl Goal {
     }
 }
 
-/// The container as the runtime tells it.
+/// The container as the runtime reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Container {
     Absent,

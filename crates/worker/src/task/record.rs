@@ -1,5 +1,5 @@
 //! How far a task came, kept beside its container, so that a restarted worker neither runs an
-//! attempt twice nor tells its end differently. Blocking.
+//! attempt twice nor reports its end differently. Blocking.
 //!
 //! Written without a sync: a task whose record is gone after a power cut begins anew.
 
@@ -26,7 +26,7 @@ pub struct Record {
     /// Why it is being ended here, whatever the managers want.
     #[serde(default)]
     pub doom: Option<String>,
-    /// It is being ended because no manager hears this node, which is no failure of the task.
+    /// It is being ended because this node is cut off from the managers, which is no failure of the task.
     #[serde(default)]
     pub cut_off: bool,
     /// How it ended, once that was settled.

@@ -1,8 +1,8 @@
 //! Containers here whose network others may use, as with Docker's `--network container:NAME`: what listens in one is
 //! there for the other, and all that the other sends goes the same way.
 //!
-//! When the owner ends, its network leads nowhere any more. Whoever used it ends, too, and the managers start it anew
-//! where the owner runs then.
+//! When the owner ends, its network leads nowhere any more. Tasks that used it end, too, and the managers start them
+//! anew where the owner runs then.
 
 use std::collections::BTreeMap;
 

@@ -44,7 +44,7 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub enum WantedTask {
     Assigned(Arc<Assignment>),
-    /// They no longer speak of it.
+    /// It is no longer assigned.
     Gone,
 }
 
@@ -90,7 +90,7 @@ pub struct Supervisor {
     remarks: Option<Remarks>,
     /// Until somebody in the container listens.
     awaited: Option<Awaited>,
-    /// Changes of readiness that this process told.
+    /// Changes of readiness that this process reported.
     changes: u32,
     retry: Backoff,
 }
@@ -162,7 +162,7 @@ impl Supervisor {
             match action {
                 Action::Wait => {
                     if goal == Goal::Ready && self.facts.container == Container::Created {
-                        self.tell(Observed::Ready, Urgency::Now);
+                        self.report(Observed::Ready, Urgency::Now);
                     }
                     if !self.wait().await {
                         return;
@@ -171,7 +171,7 @@ impl Supervisor {
                 Action::EnsureImage | Action::Attach | Action::Create | Action::Start
                     if !self.may_begin() =>
                 {
-                    if !self.wait_for_word().await {
+                    if !self.wait_for_manager().await {
                         return;
                     }
                 }
@@ -194,7 +194,7 @@ impl Supervisor {
         }
     }
 
-    /// Tells what was found: an end, a run that goes on, or a task that is new here.
+    /// Reports what was found: an end, a run that goes on, or a task that is new here.
     async fn begin(&mut self) {
         if let Some(ended) = self.record.ended.clone() {
             self.reported = ended.state;
@@ -238,7 +238,7 @@ impl Supervisor {
                 let vanished = Ending::vanished(self.record.is_of_another_boot());
                 self.conclude(vanished, date_ms()).await;
             }
-            Container::Absent => self.tell(Observed::Accepted, Urgency::Passing),
+            Container::Absent => self.report(Observed::Accepted, Urgency::Passing),
             Container::Created | Container::Exited => {}
         }
     }
@@ -333,14 +333,14 @@ impl Supervisor {
         }
     }
 
-    /// Nothing new is begun before a manager has said that it is still wanted.
-    async fn wait_for_word(&mut self) -> bool {
+    /// Nothing new is begun before a manager has confirmed that it is still wanted.
+    async fn wait_for_manager(&mut self) -> bool {
         let shared = self.shared.clone();
         let mut session = shared.session.subscribe();
         let heard = shared.contact.news.notified();
         tokio::pin!(heard);
         heard.as_mut().enable();
-        // What was heard may have come between.
+        // The confirmation may have come in between.
         if self.may_begin() {
             return true;
         }
@@ -351,11 +351,11 @@ impl Supervisor {
         }
     }
 
-    fn tell(&mut self, state: Observed, urgency: Urgency) {
-        self.tell_with(state, urgency, None);
+    fn report(&mut self, state: Observed, urgency: Urgency) {
+        self.report_with(state, urgency, None);
     }
 
-    fn tell_with(&mut self, state: Observed, urgency: Urgency, message: Option<String>) {
+    fn report_with(&mut self, state: Observed, urgency: Urgency, message: Option<String>) {
         if state < self.reported || (state == self.reported && message.is_none()) {
             return;
         }

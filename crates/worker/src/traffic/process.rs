@@ -51,7 +51,7 @@ pub fn run(args: &TrafficArgs) -> anyhow::Result<()> {
     let runtime = runtime_of(mesh::threads())?;
     // DNS queries must not wait behind the bytes of connections.
     let names = runtime_of(1)?;
-    let serving = serve::run::<TrafficKind, Serving>(&args.socket, names.handle().clone());
+    let serving = serve::run::<TrafficKind, TrafficService>(&args.socket, names.handle().clone());
     let outcome = runtime.block_on(serving);
     runtime.shutdown_timeout(Duration::from_secs(1));
     names.shutdown_background();
@@ -72,7 +72,7 @@ fn runtime_of(threads: usize) -> anyhow::Result<Runtime> {
 }
 
 /// What runs once the process has its settings.
-struct Serving {
+struct TrafficService {
     tls: TlsIdentity,
     mesh: Mesh,
     metrics: Registry,
@@ -82,7 +82,7 @@ struct Serving {
 }
 
 #[async_trait]
-impl Service<TrafficKind> for Serving {
+impl Service<TrafficKind> for TrafficService {
     /// The runtime of the resolver.
     type Context = Handle;
 
@@ -162,7 +162,7 @@ impl Service<TrafficKind> for Serving {
     }
 }
 
-impl Serving {
+impl TrafficService {
     fn remove(&self, nodes: HashSet<String>) {
         self.tls.deny(nodes.clone());
         let mut removed = lock(&self.removed);

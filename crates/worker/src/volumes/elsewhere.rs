@@ -18,7 +18,7 @@ use crate::assignments::GivenVolume;
 use crate::node::Node;
 use crate::node::data_dir::DataDir;
 
-/// Without it a server that does not answer would keep a task from ever being told of.
+/// Without it a server that does not respond would keep a task from ever being reported.
 const MOUNT_SECONDS: &str = "30";
 
 /// One task mounts what is shared, another unmounts it.
@@ -48,7 +48,7 @@ pub fn release(data: &DataDir, claim: &Claim) {
     }
 }
 
-/// Whoever mounts what is shared claims it before.
+/// Callers claim a shared mount before.
 pub fn mount(node: &Node, task: TaskId, given: &GivenVolume) -> Result<PathBuf, Error> {
     let name = &given.name;
     let folder = folder(&node.data, task, given);
@@ -87,7 +87,7 @@ pub fn mount(node: &Node, task: TaskId, given: &GivenVolume) -> Result<PathBuf, 
     Err(Error::Mount { name: name.clone(), problem })
 }
 
-/// What to mount. Whoever may bind some folders of the node alone gets no other part of it as a volume either.
+/// What to mount. A task that may bind only some folders of the node gets no other part of it as a volume either.
 fn device(allowed: &[PathBuf], kind: &str, options: &str, device: &str) -> Result<PathBuf, String> {
     /// Nothing of the node is in them.
     const FROM_ELSEWHERE: [&str; 6] = ["ceph", "cifs", "nfs", "nfs4", "smb3", "tmpfs"];

@@ -123,7 +123,7 @@ fn start_apart() -> anyhow::Result<()> {
     }
 }
 
-/// Whoever gives up on rsync ends the starter.
+/// A caller that gives up on rsync ends the starter.
 fn end_with(starter: u32) -> io::Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
     // It may have ended before that. The system call does not tell, as the starter is not among our processes.

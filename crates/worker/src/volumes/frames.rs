@@ -1,5 +1,5 @@
-//! What comes back from the receiving worker: the bytes of its rsync in frames, then its own last word, which says
-//! that the data is on its disk. Without that word a connection that ends says nothing.
+//! What comes back from the receiving worker: the bytes of its rsync in frames, then its own result, which confirms
+//! that the data is on its disk. A connection that ends without that result proves nothing.
 
 use std::io;
 
@@ -24,7 +24,7 @@ pub async fn wrap(
     }
 }
 
-/// The last word: what went wrong, or nothing.
+/// The result: what went wrong, or nothing.
 pub async fn conclude(to: &mut (impl AsyncWrite + Unpin), error: &str) -> io::Result<()> {
     let word: String = error.chars().take(1000).collect();
     to.write_u32(0).await?;
@@ -33,7 +33,7 @@ pub async fn conclude(to: &mut (impl AsyncWrite + Unpin), error: &str) -> io::Re
     to.shutdown().await
 }
 
-/// Passes on what the frames hold, and answers the last word.
+/// Passes on what the frames hold, and returns the result.
 pub async fn unwrap(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
@@ -48,7 +48,7 @@ pub async fn unwrap(
         if is_last {
             return Ok(String::from_utf8_lossy(frame).into_owned());
         }
-        // Who has heard enough leaves; the last word still counts.
+        // The reader may leave early; the result still counts.
         let _ = to.write_all(frame).await;
         let _ = to.flush().await;
     }

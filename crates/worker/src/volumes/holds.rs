@@ -19,7 +19,7 @@ pub const LABEL: &str = "cluster.volumes";
 
 /// What a container has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct HeldData {
     /// Service and slot.
     slot: String,
     copies: Vec<PathBuf>,
@@ -27,7 +27,7 @@ pub struct Held {
     alone: bool,
 }
 
-impl Held {
+impl HeldData {
     /// None for tasks without copies.
     pub fn of(data: &DataDir, assignment: &Assignment) -> Option<Self> {
         let volumes = &assignment.volumes;
@@ -55,7 +55,7 @@ impl Held {
     }
 }
 
-pub struct Holds(watch::Sender<BTreeMap<TaskId, Held>>);
+pub struct Holds(watch::Sender<BTreeMap<TaskId, HeldData>>);
 
 impl Default for Holds {
     fn default() -> Self {
@@ -65,7 +65,7 @@ impl Default for Holds {
 
 impl Holds {
     /// Returns once no other container of the slot has the copies, and takes them. Safe to stop waiting for.
-    pub async fn take(&self, task: TaskId, held: &Held) {
+    pub async fn take(&self, task: TaskId, held: &HeldData) {
         loop {
             let mut changes = self.0.subscribe();
             let taken = self.0.send_if_modified(|all| {
@@ -77,7 +77,7 @@ impl Holds {
                 }
                 is_free
             });
-            // An error says that the worker ends.
+            // An error means that the worker is ending.
             if taken || changes.changed().await.is_err() {
                 return;
             }
@@ -86,7 +86,7 @@ impl Holds {
 
     /// A container that runs already has them.
     pub fn adopt(&self, task: TaskId, label: Option<&String>) {
-        if let Some(held) = Held::from_label(label) {
+        if let Some(held) = HeldData::from_label(label) {
             self.0.send_modify(|all| drop(all.insert(task, held)));
         }
     }
@@ -97,7 +97,7 @@ impl Holds {
 
     /// Returns once no container has the copy.
     pub async fn idle(&self, copy: &Path) {
-        let has = |held: &Held| {
+        let has = |held: &HeldData| {
             !is(Mutant::CopiedTooEarly) && held.copies.iter().any(|held| held == copy)
         };
         let _ = self.0.subscribe().wait_for(|all| !all.values().any(has)).await;
@@ -112,13 +112,13 @@ mod tests {
 
     #[test]
     fn a_slots_next_container_waits_for_the_last_one() {
-        let held = |slot: &str, alone| Held {
+        let held = |slot: &str, alone| HeldData {
             slot: slot.to_owned(),
             copies: vec![PathBuf::from("/parts/db-1/1-1")],
             alone,
         };
         let holds = Holds::default();
-        let takes = |task, held: &Held| holds.take(TaskId(task), held).now_or_never().is_some();
+        let takes = |task, held: &HeldData| holds.take(TaskId(task), held).now_or_never().is_some();
         let label = serde_json::to_string(&held("db.1", true)).expect("encoded");
         holds.adopt(TaskId(1), Some(&label));
         assert!(!takes(2, &held("db.1", true)));

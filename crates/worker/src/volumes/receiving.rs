@@ -20,7 +20,7 @@ use super::{age, frames};
 use crate::assignments::copy_from_pb;
 use crate::images;
 
-/// The managers may tell the other worker first.
+/// The other worker may receive its instructions first.
 const PATIENCE: Duration = Duration::from_secs(10);
 const OPENING_MAX: u64 = 64 << 10;
 /// What rsync on the other side may ask of ours: links are kept, and never followed out of the folder.
@@ -100,7 +100,7 @@ async fn take_as_long_as_wanted(
     }
 }
 
-/// Managers and traffic processes of earlier releases do not say who comes: then the ticket has to do.
+/// Managers and traffic processes of earlier releases do not name the sender: then the ticket has to do.
 fn may_bring(sender: Option<&str>, item: &pb::ReceivePart) -> bool {
     item.from_node_id.is_empty() || sender.is_none_or(|sender| sender == item.from_node_id)
 }
@@ -152,7 +152,7 @@ async fn take(
         () = &mut hear => carry.await,
     };
     said.map_err(failed)?;
-    // Files that went away meanwhile are heard of at this end, too.
+    // Files that vanished meanwhile are reported at this end, too.
     let is_last = doubtful_since.is_none();
     judge(&output.map_err(failed)?, is_last)
         .map_err(|said| format!("on {}: {said}", volumes.node.name))?;

@@ -34,7 +34,7 @@ const FIRST: &str = "--sparse";
 const LAST: &str = "--inplace";
 /// Files went away while they were copied.
 const VANISHED: i32 = 24;
-/// The other worker's last word comes once all is on its disk; after a failure it says why at once.
+/// The other worker's result comes once all is on its disk; after a failure it comes at once.
 const SYNCED: Duration = Duration::from_secs(60);
 const TOLD: Duration = Duration::from_secs(5);
 pub const NO_RSYNC: &str = "rsync is not installed there: install the package rsync";
@@ -187,7 +187,7 @@ async fn send_away(
             drop(answers);
             word
         };
-        // Whoever breaks off is heard by what the other says.
+        // If one side breaks off, the other side reports it.
         let (_, word) = tokio::join!(say, hear);
         word
     };

@@ -1,5 +1,5 @@
-//! Copies with a size: a file system in a file that has all its room from the start. Whoever fills it meets "no space
-//! left", and nobody beside him does.
+//! Copies with a size: a file system in a file that has all its room from the start. A task that fills it gets "no
+//! space left", and no other task does.
 //!
 //! The data is in a folder of that file system: its root has a folder of its own, which databases would not accept.
 //!
@@ -24,7 +24,7 @@ use super::propagation::share;
 use crate::node::data_dir::DataDir;
 use device::{Device, run};
 
-/// A disk's room is told in steps of this part of it.
+/// A disk's room is reported in steps of this part of it.
 const ROOM_STEPS: u64 = 64;
 /// Where ext4 says how large it is.
 const SUPERBLOCK: u64 = 1024;
@@ -247,7 +247,7 @@ fn allocate(file: &File, size_bytes: u64) -> io::Result<()> {
     Ok(fallocate(file, FallocateFlags::empty(), 0, size)?)
 }
 
-/// Whoever mends the device has it alone: its task, which is tried again and again, would work on the same file.
+/// A repair has the device to itself: its task, which is tried again and again, would work on the same file.
 fn damaged(error: io::Error, image: &Path) -> io::Error {
     let image = image.display();
     match error.kind() {

@@ -1,7 +1,7 @@
 //! What the managers want done for volumes beside running tasks, and how far it is.
 //!
-//! *Flow*: each session says all there is to do; [`run`] does it, and says what was done until the managers no longer
-//! ask for it. *On failure* of this worker everything is done again: copying twice costs little.
+//! *Flow*: each session sends all there is to do; [`run`] does it, and reports what was done until the managers no
+//! longer request it. *On failure* of this worker everything is done again: copying twice costs little.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -21,7 +21,7 @@ use super::sized;
 use crate::assignments::copy_from_pb;
 use crate::node::Node;
 
-/// How soon it is said again what was done.
+/// How soon a report is repeated.
 const REPEAT: Duration = Duration::from_secs(3);
 /// First copies made at once. Others wait, so that a drain of many does not make all of them slow.
 const COPYING_MAX: usize = 4;
@@ -41,7 +41,7 @@ pub struct Volumes {
     pub node: Arc<Node>,
     pub wanted: watch::Sender<pb::VolumeWork>,
     done: Mutex<Done>,
-    /// There is something to say to the managers.
+    /// There is something to report to the managers.
     pub news: Notify,
     pub holds: Holds,
     pub claims: Claims,
@@ -92,7 +92,7 @@ impl Volumes {
         self.news.notify_one();
     }
 
-    /// What was done and is still asked for; none if there is nothing to say.
+    /// What was done and is still requested; none if there is nothing to report.
     pub fn report(&self) -> Option<pb::VolumeReport> {
         let done = lock(&self.done);
         let copied = done.sent.iter().map(|((ticket, last), error)| {
@@ -219,7 +219,7 @@ async fn keep(volumes: &Volumes, part: pb::SizedPart) {
     }
 }
 
-/// The managers gave this copy up by name. Answers whether nothing is left to do.
+/// The managers gave this copy up by name. Returns whether nothing is left to do.
 async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
     let Ok(named) = copy_from_pb(copy.clone()) else { return true };
     let folder = volumes.node.data.part(&named);

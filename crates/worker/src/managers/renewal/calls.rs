@@ -24,7 +24,7 @@ async fn ca(client: &TlsClient, managers: &Managers) -> anyhow::Result<CaClient<
     Ok(CaClient::new(connect(&managers.pick(), client, &options).await?))
 }
 
-/// A certificate for a certificate that still counts.
+/// Requests a certificate with one that is still valid.
 pub(super) async fn renew(
     tls: &TlsIdentity,
     dir: &Path,
@@ -33,11 +33,11 @@ pub(super) async fn renew(
     let key = KeyAndCsr::generate()?;
     let csr_der = pem::parse(&key.csr_pem)?.into_contents();
     let mut ca = ca(&TlsClient::manager(tls), managers).await?;
-    let answer = ca.renew(RenewRequest { csr_der }).await.map_err(refused)?.into_inner();
-    take(tls, dir, key, answer)
+    let response = ca.renew(RenewRequest { csr_der }).await.map_err(refused)?.into_inner();
+    take(tls, dir, key, response)
 }
 
-/// A certificate for one that expired.
+/// Requests a certificate with the key of one that expired.
 pub(super) async fn recover(
     tls: &TlsIdentity,
     dir: &Path,
@@ -52,11 +52,11 @@ pub(super) async fn recover(
         csr_der,
     };
     let mut ca = ca(&TlsClient::anonymous(tls)?, managers).await?;
-    let answer = ca.recover(request).await.map_err(refused)?.into_inner();
-    take(tls, dir, key, answer)
+    let response = ca.recover(request).await.map_err(refused)?.into_inner();
+    take(tls, dir, key, response)
 }
 
-/// Tells a manager which CAs are trusted here, with the certificate that counts now.
+/// Reports to a manager which CAs are trusted here, using the current certificate.
 pub(super) async fn confirm(tls: &TlsIdentity, managers: &Managers) -> anyhow::Result<()> {
     let digests = tls.identity().ca_digests();
     let ca_digests = digests.iter().map(ToString::to_string).collect();
@@ -69,19 +69,19 @@ fn take(
     tls: &TlsIdentity,
     dir: &Path,
     key: KeyAndCsr,
-    answer: RenewResponse,
+    response: RenewResponse,
 ) -> anyhow::Result<()> {
-    let identity = Identity::new(answer.chain, key.key_pem, answer.ca)?;
+    let identity = Identity::new(response.chain, key.key_pem, response.ca)?;
     check_clocks(&identity, now_unix())?;
     let not_after = identity.not_after()?;
-    // On disk first: a crash between must not leave us with a certificate nobody knows.
+    // On disk first: after a crash in between we must still have the certificate that we used.
     identity.store(dir)?;
     tls.replace(identity)?;
     tracing::info!(not_after, "certificate renewed");
     Ok(())
 }
 
-/// With a certificate of another time this node could show none at all, not even to renew it.
+/// With a certificate that is not valid now, this node could not connect at all, not even to renew it.
 pub(super) fn check_clocks(identity: &Identity, now: u64) -> anyhow::Result<()> {
     let made = identity.leaf()?.made();
     let direction = if now > made { "ahead of" } else { "behind" };

@@ -12,8 +12,8 @@ fn ca() -> Ca {
     Ca::create("0000000000001", NOW).unwrap()
 }
 
-fn look(leaf: &Leaf, now: u64, jitter: f64, is_wanted: bool) -> Next {
-    super::look(leaf, Dates { here: now, there: now }, jitter, is_wanted)
+fn next_step(leaf: &Leaf, now: u64, jitter: f64, is_wanted: bool) -> Next {
+    super::next_step(leaf, Dates { here: now, there: now }, jitter, is_wanted)
 }
 
 fn issued(ca: &Ca, at: u64, hours: u64) -> Identity {
@@ -40,16 +40,19 @@ fn certificates_of_hours_under_a_moved_clock() {
         let mut leaf = issued(&ca, now, hours).leaf().unwrap();
         let jitter = 0.7;
         while now < NOW + DAYS * 24 * HOUR {
-            match look(&leaf, now, jitter, true) {
+            match next_step(&leaf, now, jitter, true) {
                 Next::Wait(seconds) => {
                     assert!(seconds > 0 && now + seconds <= leaf.not_after);
-                    now += seconds.min(LOOK_PERIOD.as_secs());
+                    now += seconds.min(CHECK_PERIOD.as_secs());
                 }
                 Next::Renew => {
                     assert!(leaf.is_valid_at(now));
                     renewals += 1;
                     leaf = issued(&ca, now, hours).leaf().unwrap();
-                    assert!(matches!(look(&leaf, now, jitter, true), Next::Wait(_)), "no loop");
+                    assert!(
+                        matches!(next_step(&leaf, now, jitter, true), Next::Wait(_)),
+                        "no loop"
+                    );
                 }
                 Next::Recover => panic!("it expired while awake"),
             }
@@ -69,8 +72,8 @@ fn a_clock_that_is_off_by_more_than_certificates_live_loses_no_node() {
         let mut leaf = issued_for(&ca, there, life).leaf().unwrap();
         while there < NOW + 20 * life {
             let here = there.checked_add_signed(off).unwrap();
-            match super::look(&leaf, Dates { here, there }, 0.7, true) {
-                Next::Wait(seconds) => there += seconds.min(LOOK_PERIOD.as_secs()),
+            match super::next_step(&leaf, Dates { here, there }, 0.7, true) {
+                Next::Wait(seconds) => there += seconds.min(CHECK_PERIOD.as_secs()),
                 Next::Renew => {
                     renewals += 1;
                     let fresh = issued_for(&ca, there, life);
@@ -85,28 +88,28 @@ fn a_clock_that_is_off_by_more_than_certificates_live_loses_no_node() {
     }
 }
 
-/// A session heard a wrong date long ago; who signed the new certificate had another.
+/// A session received a wrong date long ago; the signer of the new certificate had another.
 #[test]
 fn a_new_certificate_tells_the_managers_date() {
     let leaf = issued(&ca(), NOW, 24).leaf().unwrap();
     let heard = Date::new(NOW - 400 * 24 * HOUR);
     let dates = |date: Date| Dates { here: NOW, there: date.now() };
-    assert_eq!(super::look(&leaf, dates(heard), 0.0, true), Next::Recover);
+    assert_eq!(super::next_step(&leaf, dates(heard), 0.0, true), Next::Recover);
     let begun = Moment::now();
     while Moment::now() == begun {}
     let there = Date::new(leaf.made()).max(heard);
-    assert!(matches!(super::look(&leaf, dates(there), 0.0, true), Next::Wait(_)));
+    assert!(matches!(super::next_step(&leaf, dates(there), 0.0, true), Next::Wait(_)));
 }
 
 #[test]
 fn who_cannot_show_its_certificate_recovers() {
     let leaf = issued(&ca(), NOW, 24).leaf().unwrap();
-    assert_eq!(look(&leaf, NOW + 24 * HOUR, 0.0, true), Next::Renew, "the last second");
-    assert_eq!(look(&leaf, NOW + 24 * HOUR + 1, 0.0, true), Next::Recover);
-    assert_eq!(look(&leaf, NOW + 400 * 24 * HOUR, 0.0, true), Next::Recover);
+    assert_eq!(next_step(&leaf, NOW + 24 * HOUR, 0.0, true), Next::Renew, "the last second");
+    assert_eq!(next_step(&leaf, NOW + 24 * HOUR + 1, 0.0, true), Next::Recover);
+    assert_eq!(next_step(&leaf, NOW + 400 * 24 * HOUR, 0.0, true), Next::Recover);
     // A manager signed it whose clock was hours ahead.
-    assert_eq!(look(&leaf, NOW - 2 * HOUR, 0.0, true), Next::Recover);
-    assert_eq!(look(&leaf, NOW - HOUR, 0.0, true), Next::Wait(13 * HOUR));
+    assert_eq!(next_step(&leaf, NOW - 2 * HOUR, 0.0, true), Next::Recover);
+    assert_eq!(next_step(&leaf, NOW - HOUR, 0.0, true), Next::Wait(13 * HOUR));
 }
 
 #[test]
@@ -148,5 +151,5 @@ fn what_the_managers_want_is_a_reason_to_renew() {
     assert!(!wanted(old.cert_pem().into(), 1), "it lives longer than certificates shall");
     assert!(!wanted(format!("{}{}", new.cert_pem(), old.cert_pem()), 24));
     assert!(!wanted(new.cert_pem().into(), 24));
-    assert_eq!(look(&leaf, NOW, 0.5, false), Next::Renew);
+    assert_eq!(next_step(&leaf, NOW, 0.5, false), Next::Renew);
 }

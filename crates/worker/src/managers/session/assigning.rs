@@ -1,4 +1,4 @@
-//! What a session hears of tasks: written down first, then done.
+//! The assignments that a session receives: saved first, then acted on.
 
 use cluster_daemon::{chain, date_ms};
 use cluster_model::{Observed, StatusReport, TaskId};
@@ -8,7 +8,7 @@ use crate::assignments::{Table, store};
 use crate::report::Urgency;
 
 impl Agent {
-    /// Tells of tasks that cannot even be begun here.
+    /// Reports tasks whose spec cannot be read as rejected.
     pub(super) fn reject(&self, unreadable: Vec<(TaskId, String)>) {
         for (task, error) in unreadable {
             tracing::warn!(task_id = %task, error, "a task was rejected: its spec cannot be read");
@@ -19,8 +19,8 @@ impl Agent {
         }
     }
 
-    /// Writes them down, then acts on them. Gives them back when they cannot be written: nobody acts on
-    /// what a restart would forget, and until then the node is no place for more. New tasks begin elsewhere.
+    /// Saves the assignments, then acts on them. Returns them if they cannot be saved: nothing is done that a restart
+    /// would forget, and until then the node accepts no new tasks, which start elsewhere.
     pub(super) async fn take_assignments(&mut self, table: Table) -> Result<Option<Table>, Ended> {
         tracing::debug!(
             term = table.stamp.term,
@@ -45,18 +45,18 @@ impl Agent {
         }
         let is_recovered = table.stamp.follows_recovery(self.table.stamp);
         self.table = table;
-        self.shared.outbox.keep_told(|task| self.table.tasks.contains_key(&task));
+        self.shared.outbox.retain_committed(|task| self.table.tasks.contains_key(&task));
         if is_recovered {
             tracing::info!("the managers were recovered; all tasks are reported to them again");
             self.shared.outbox.repeat();
         }
         self.shared.secrets.retain_assigned(&self.table);
-        // Whoever is told to end a task now shall wait for the balancers.
+        // First: a supervisor that is to end its task now must wait for the balancers.
         self.shared
             .session
             .send_if_modified(|session| !std::mem::replace(&mut session.connected, true));
         self.tasks.follow(&self.table).await;
-        // And nobody begins anything before he was told.
+        // Last: no supervisor may start anything before it has its new assignment.
         self.shared.session.send_if_modified(|session| {
             let news = !session.synced || !session.present;
             session.synced = true;
@@ -66,10 +66,10 @@ impl Agent {
         Ok(None)
     }
 
-    /// Tasks that nobody here has heard of yet are given back. That is the node's failure: it costs no attempt.
+    /// Reports new tasks as lost and leaves them out. That is the node's failure: it costs no attempt.
     fn without_new(&self, mut table: Table, reason: &str) -> Table {
         table.tasks.retain(|task, _| {
-            // A disk that takes nothing may also have lost what was written, and containers run on.
+            // A disk that fails writes may also have lost what was written, and containers run on.
             let is_known = self.table.tasks.contains_key(task) || self.tasks.knows(*task);
             if !is_known {
                 let report = StatusReport::new(*task, Observed::Lost, date_ms());

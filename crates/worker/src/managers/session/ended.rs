@@ -1,4 +1,4 @@
-//! Why sessions end, and what is said of it.
+//! Why sessions end, and how that is logged.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use tonic::Status;
 
 use crate::{assignments, endpoints};
 
-/// A session that ends so long after the last word of the manager ended because of its silence: while
-/// it is well it answers a heartbeat each second.
+/// A session that ends this long after the manager's last message ended because of its silence: a healthy manager
+/// acknowledges a heartbeat each second.
 const SILENT_AFTER: Duration = Duration::from_millis(1500);
 
 /// Why a session ended.
@@ -38,19 +38,19 @@ pub enum Ended {
 }
 
 impl Ended {
-    /// Nothing came in time; the last word of the manager is so old.
+    /// Whether it ended because nothing arrived in time; `silent_for` is the age of the manager's last message.
     pub(super) fn is_silence(&self, silent_for: Duration) -> bool {
         match self {
             Ended::Connect(error) => matches!(error, ConnectError::Timeout { .. }),
             Ended::Silent => true,
-            // One with a code is the manager's word.
+            // A status with a code was sent by the manager.
             Ended::Status(status) => code_of(status).is_none() && silent_for >= SILENT_AFTER,
             _ => false,
         }
     }
 }
 
-/// Says it, but not twice a second for as long as the managers are away.
+/// Warns, but ever more rarely while the managers are away.
 pub(super) fn log_end(address: &str, failures: u32, ended: &Ended) {
     let error = ended as &dyn StdError;
     if failures.is_power_of_two() {

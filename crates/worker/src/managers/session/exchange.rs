@@ -16,7 +16,7 @@ use super::Agent;
 use super::ended::{Ended, from_status};
 use crate::assignments::{Intake, Table};
 use crate::contact::{Beats, Moment};
-use crate::endpoints::Told;
+use crate::endpoints::EndpointsIntake;
 use crate::managers::image_requests::ImageRequests;
 use crate::managers::pulse;
 use crate::node::Announced;
@@ -41,7 +41,7 @@ pub(super) struct Handlers {
 struct Progress<'a> {
     reporting: Reporting<'a>,
     assignments: Intake,
-    endpoints: Told,
+    endpoints: EndpointsIntake,
     /// Assignments that could not be saved yet, and when that is tried again.
     unwritten: Option<Table>,
     write_at: Instant,
@@ -63,7 +63,7 @@ impl Agent {
         let mut progress = Progress {
             reporting: Reporting::begin(&shared.outbox),
             assignments: Intake::default(),
-            endpoints: Told::default(),
+            endpoints: EndpointsIntake::default(),
             unwritten: None,
             write_at: Instant::now(),
             beats: Beats::default(),

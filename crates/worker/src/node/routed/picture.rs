@@ -1,4 +1,4 @@
-//! What router and resolver of this node have to do, from what managers told and the tasks here.
+//! What router and resolver of this node have to do, from what managers sent and the tasks here.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::Ipv4Addr;
@@ -7,7 +7,7 @@ use cluster_network::router::{self, Wanted};
 use cluster_network::{Subnet, names};
 
 use super::{Here, Own};
-use crate::networks::{Networks, Shared};
+use crate::networks::{ClusterNetwork, Networks};
 
 type Problem = cluster_network::SubnetError;
 
@@ -32,13 +32,13 @@ pub(super) fn wanted(
     let (underlay, mtu) = (own.underlay, own.mtu);
     let itself = router::Node { underlay, mtu, blocks: Vec::new(), key: None };
     let known = nodes.entry(own.node.clone()).or_insert(itself);
-    // Managers may still tell an earlier address or key.
+    // Managers may still send an earlier address or key.
     known.underlay = underlay;
     known.key = own.encryption.as_ref().and_then(|encryption| encryption.public_key.parse().ok());
     let mut networks = BTreeMap::new();
     for (id, shared) in &told.networks {
         let (name, subnets) = (shared.name.clone(), subnets(&shared.subnets)?);
-        let Shared { internal, encrypted, .. } = *shared;
+        let ClusterNetwork { internal, encrypted, .. } = *shared;
         // A network has IPv4 at least.
         let ipv6 = shared.ipv6_prefix.parse().ok();
         let network = router::Network { name, subnets, internal, encrypted, ipv6 };
@@ -49,7 +49,7 @@ pub(super) fn wanted(
         let addresses = here.addresses().filter_map(placed).collect();
         (id.clone(), router::Task { netns: here.netns.clone(), addresses })
     };
-    // Managers may not have heard yet that a task here is gone, or be gone themselves.
+    // Managers may not know yet that a task here is gone, or be gone themselves.
     let here: HashSet<Ipv4Addr> = tasks.values().flat_map(Here::addresses).collect();
     let own_blocks = nodes.get(&own.node).map(|own| own.blocks.clone()).unwrap_or_default();
     let is_gone = |address: Ipv4Addr| {

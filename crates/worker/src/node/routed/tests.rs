@@ -1,5 +1,5 @@
 use super::*;
-use crate::networks::{Member, Membership, Named, Serving, Shared};
+use crate::networks::{ClusterNetwork, Membership, Named, NetworkNode, Serving};
 
 fn told() -> Networks {
     let address = |last: u8| Ipv4Addr::new(10, 192, 0, last);
@@ -18,14 +18,14 @@ fn told() -> Networks {
         networks: vec![joined],
         tasks: BTreeMap::from([("t1".into(), serving(1, 2)), ("t9".into(), serving(2, 18))]),
     };
-    let shared = Shared {
+    let shared = ClusterNetwork {
         name: "default".into(),
         subnets: vec!["10.192.0.0/20".into()],
         internal: false,
         encrypted: true,
         ipv6_prefix: String::new(),
     };
-    let member = |last: u8, block: &str| Member {
+    let member = |last: u8, block: &str| NetworkNode {
         address: Ipv4Addr::new(192, 0, 2, last).into(),
         mtu: 0,
         blocks: vec![block.into()],

@@ -1,4 +1,4 @@
-//! The way down: out of the balancers, stop signal, SIGKILL, the last word, clearing away.
+//! The way down: out of the balancers, stop signal, SIGKILL, the final report, clearing away.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl Supervisor {
             let withdrawn = async {
                 let let_go =
                     session.wait_for(|heard| !heard.connected || heard.withdrawn >= version);
-                // An error says that the worker ends.
+                // An error means that the worker is ending.
                 let _ = let_go.await;
             };
             let id = self.id.clone();
@@ -134,7 +134,7 @@ impl Supervisor {
                 (Ending::doomed(why, self.record.cut_off, exit.as_ref()), at_ms)
             }
             (Some(exit), None) => {
-                // Who lives on tells an end at once: this one came with the machine's, or shortly before.
+                // A running worker reports an end at once: this one came with the machine's, or shortly before.
                 let cut = fits_power_off(exit) && self.record.is_of_another_boot();
                 let halted = cut || self.node.data.halted(self.id.as_str()).exists();
                 let ending = Ending::of(exit, asked, halted, self.started);
@@ -153,7 +153,7 @@ impl Supervisor {
         self.conclude(ending, at_ms).await;
     }
 
-    /// The last word on the attempt: told, and written down so that a restart tells the same.
+    /// The final state of the attempt: reported, and saved so that a restart reports the same.
     pub(super) async fn conclude(&mut self, ending: Ending, at_ms: u64) {
         self.probing = None;
         self.awaited = None;
@@ -173,7 +173,7 @@ impl Supervisor {
         self.reported = report.state;
         self.record.ended = Some(report.clone());
         if report.exit_code.is_some() {
-            // The runtime keeps the exit, so nothing is lost by telling first.
+            // The runtime keeps the exit, so nothing is lost by reporting first.
             self.shared.outbox.put(report, Urgency::Now);
             self.write_record().await;
         } else {

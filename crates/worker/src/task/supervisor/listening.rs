@@ -1,5 +1,5 @@
 //! A task without probes takes connections once somebody in it listens: programs need a moment, or a minute,
-//! and whoever connects before is refused.
+//! and a client that connects before is refused.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::Supervisor;
 use crate::report::Urgency;
 use crate::task::container::EXPOSED_LABEL;
 
-/// Most programs listen within the first of these looks, and nobody hears that it took them a moment.
+/// Most programs listen within the first of these checks, and that short wait is not reported.
 const FIRST_LOOKS: [Duration; 4] = [
     Duration::ZERO,
     Duration::from_millis(10),
@@ -36,12 +36,12 @@ impl Supervisor {
         for pause in FIRST_LOOKS {
             tokio::time::sleep(pause).await;
             if self.is_heard().await {
-                return self.tell(Observed::Running, Urgency::Now);
+                return self.report(Observed::Running, Urgency::Now);
             }
         }
         let ports: Vec<String> = self.awaited_ports().iter().map(u16::to_string).collect();
         let message = format!("{NOTHING_LISTENS}{} yet", ports.join(" or "));
-        self.tell_ready(false, Some(message));
+        self.report_ready(false, Some(message));
         let now = Instant::now();
         self.awaited = Some(Awaited { at: now + LOOK_PERIOD, until: now + PATIENCE });
     }
@@ -49,10 +49,10 @@ impl Supervisor {
     pub(super) async fn look_for_listener(&mut self) {
         let Some(awaited) = self.awaited.take() else { return };
         if self.is_heard().await {
-            self.tell_ready(true, None);
+            self.report_ready(true, None);
         } else if Instant::now() >= awaited.until {
             // Connections come from now on, and fail: what was said of that stays.
-            self.tell_ready(true, self.remark());
+            self.report_ready(true, self.remark());
         } else {
             self.awaited = Some(Awaited { at: Instant::now() + LOOK_PERIOD, ..awaited });
         }

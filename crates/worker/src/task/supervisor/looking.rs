@@ -1,4 +1,4 @@
-//! What the runtime says of the container.
+//! The container's state according to the runtime.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::task::container::{GRACE_LABEL, STOP_SIGNAL_LABEL};
 use crate::task::ending::Ending;
 use crate::task::machine::Container;
 use crate::task::shared_networks;
-use crate::volumes::holds::{self, Held};
+use crate::volumes::holds::{self, HeldData};
 
 impl Supervisor {
     pub(super) async fn ended(&mut self, ended: cluster_runtime::Result<Exit>) {
@@ -76,7 +76,7 @@ impl Supervisor {
             }
         };
         self.started |= container.state == State::Running;
-        let held = Held::from_label(container.labels.get(holds::LABEL));
+        let held = HeldData::from_label(container.labels.get(holds::LABEL));
         // Also of one that ended while no worker was there: what it had is given up when that is settled.
         if let Some(held) = held.filter(|_| !self.facts.settled) {
             self.claims = held.claim(&self.shared.volumes.claims, self.task);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{Supervisor, WantedTask};
 use crate::assignments::Assignment;
-use crate::endpoints::{carried, seen};
+use crate::endpoints::{mesh_protocol, mesh_source};
 use crate::images;
 use crate::node::{Attached, NetworkError, Place};
 use crate::report::Urgency;
@@ -24,16 +24,16 @@ use crate::task::container;
 use crate::task::ending::Ending;
 use crate::task::machine::{Container, Goal};
 use crate::task::shared_networks::{self, Owner};
-use crate::volumes::holds::Held;
+use crate::volumes::holds::HeldData;
 use crate::volumes::sized;
 
-/// How often people are told how far a pull is.
+/// How often the progress of a pull is reported.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 
 impl Supervisor {
     pub(super) async fn ensure_image(&mut self) {
         let Some(assignment) = self.assignment.clone() else { return };
-        self.tell(Observed::Preparing, Urgency::Passing);
+        self.report(Observed::Preparing, Urgency::Passing);
         let reference = match images::wanted(&assignment.spec.container) {
             Ok(reference) => reference,
             Err(error) => return self.reject(&error).await,
@@ -57,10 +57,10 @@ impl Supervisor {
                         return self.reject_for(why).await;
                     };
                     let why = Some(why);
-                    // All attempts are one delay, whose reason is told once.
+                    // All attempts are one delay, whose reason is reported once.
                     if why != delay {
                         tracing::info!(image, error = why, "image not fetched; trying again");
-                        self.tell_with(Observed::Preparing, Urgency::Now, why.clone());
+                        self.report_with(Observed::Preparing, Urgency::Now, why.clone());
                         delay = why;
                     }
                     if tokio::time::timeout(pause, unwanted(&mut self.wanted)).await.is_ok() {
@@ -71,7 +71,7 @@ impl Supervisor {
         }
     }
 
-    /// Tells how far it is; of one that is `delayed` only when something comes.
+    /// Reports its progress; for one that is `delayed` only when data arrives.
     async fn fetch(
         &mut self,
         reference: &Reference,
@@ -94,7 +94,7 @@ impl Supervisor {
                     let progress = *progress.borrow();
                     if !delayed || progress.phase != Phase::Resolving {
                         let text = describe(image, &progress);
-                        self.tell_with(Observed::Preparing, Urgency::Now, Some(text));
+                        self.report_with(Observed::Preparing, Urgency::Now, Some(text));
                     }
                 }
             }
@@ -154,7 +154,7 @@ impl Supervisor {
         let _place = shared.starting.acquire().await;
         self.record.created = true;
         self.record.boot = cluster_runtime::boot_id().ok();
-        let held = Held::of(&node.data, &assignment);
+        let held = HeldData::of(&node.data, &assignment);
         self.claims =
             held.iter().flat_map(|held| held.claim(&shared.volumes.claims, self.task)).collect();
         let (record, dir) = (self.record.clone(), node.data.task(self.task));
@@ -199,7 +199,8 @@ impl Supervisor {
 
     pub(super) async fn start(&mut self) {
         let (node, shared) = (self.node.clone(), self.shared.clone());
-        if let Some(held) = self.assignment.as_ref().and_then(|task| Held::of(&node.data, task)) {
+        if let Some(held) = self.assignment.as_ref().and_then(|task| HeldData::of(&node.data, task))
+        {
             // The last container of the slot may still write.
             let taken = shared.volumes.holds.take(self.task, &held);
             tokio::select! {
@@ -216,7 +217,7 @@ impl Supervisor {
         if self.wanted.has_changed().unwrap_or(false) || !self.may_begin() {
             return;
         }
-        self.tell(Observed::Starting, Urgency::Passing);
+        self.report(Observed::Starting, Urgency::Passing);
         // Not before: until now the last container of the slot may have changed them.
         let lays = |task: &Arc<Assignment>| {
             task.spec.container.options.files.iter().any(|using| using.writable)
@@ -239,7 +240,7 @@ impl Supervisor {
                 self.facts.container = Container::Running;
                 self.started = true;
                 self.offer_network();
-                // Before anybody hears of it: who hears sends connections.
+                // Before it is reported: connections follow the report.
                 if let Some(ip) = self.attached.as_ref().and_then(|attached| attached.ip) {
                     node.parts.balancers.set_local(self.id.as_str(), ip).await;
                 }
@@ -308,14 +309,14 @@ impl Supervisor {
         let port = |port: &PortSpec| HostPort {
             published: port.published,
             target: port.target,
-            protocol: carried(port.protocol),
-            source: seen(port.source),
+            protocol: mesh_protocol(port.protocol),
+            source: mesh_source(port.source),
         };
         let ports: Vec<HostPort> = ports.iter().map(port).collect();
         self.node.parts.balancers.open_host(self.id.as_str(), &ports, insist).await
     }
 
-    /// It cannot be started here. Whether to try again, and where, the managers say.
+    /// It cannot be started here. The managers decide whether to try again, and where.
     async fn reject(&mut self, error: &(dyn StdError + Send + Sync + 'static)) {
         self.reject_for(chain(error)).await;
     }
@@ -339,7 +340,7 @@ async fn unwanted(wanted: &mut watch::Receiver<WantedTask>) {
         WantedTask::Assigned(assignment) => Goal::of(assignment.desired) >= Goal::Stopped,
         WantedTask::Gone => true,
     };
-    // An error says that the worker ends.
+    // An error means that the worker is ending.
     let _ = wanted.wait_for(ends).await;
 }
 

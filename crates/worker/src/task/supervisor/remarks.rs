@@ -15,14 +15,14 @@ use crate::task::container::UNKNOWN_SIGNAL_LABEL;
 
 /// Most programs listen by then.
 const FIRST_LOOK: Duration = Duration::from_secs(5);
-/// How often a task of which there is something to say is looked at again, or one with a memory limit.
+/// How often a task with a remark is checked again, or one with a memory limit.
 const LOOK_AGAIN: Duration = Duration::from_secs(15);
 /// How often one that seemed well.
 const LOOK_AT_QUIET: Duration = Duration::from_secs(60);
 /// Fewer may be collected later.
 const ZOMBIES_MIN: u64 = 20;
 
-/// When to look, and what was said last.
+/// When to check, and the last remark.
 pub(super) struct Remarks {
     pub at: Instant,
     said: String,
@@ -34,13 +34,13 @@ impl Supervisor {
         self.remarks = Some(Remarks { at: Instant::now() + FIRST_LOOK, said: String::new() });
     }
 
-    /// What was said last, if it was worth saying.
+    /// The last remark, if there was one.
     pub(super) fn remark(&self) -> Option<String> {
         let said = self.remarks.as_ref().map(|remarks| remarks.said.clone());
         said.filter(|said| !said.is_empty())
     }
 
-    /// Something else is told of the task, with nothing to say: a remark that still holds is made again.
+    /// Another report without a message replaces the remark, so one that still holds is made again.
     pub(super) fn forget_remark(&mut self) {
         if let Some(remarks) = &mut self.remarks {
             remarks.said.clear();
@@ -50,7 +50,7 @@ impl Supervisor {
     /// Ports of the container that others are sent to.
     fn published(&self) -> Vec<u16> {
         let Some(assignment) = &self.assignment else { return Vec::new() };
-        // Whether somebody hears datagrams cannot be seen.
+        // Whether a program receives datagrams cannot be seen.
         let streams =
             assignment.spec.host_ports.iter().filter(|port| port.protocol == Protocol::Tcp);
         let of_host = streams.map(|port| port.target);

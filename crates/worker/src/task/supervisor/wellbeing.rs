@@ -27,28 +27,28 @@ impl Supervisor {
         }
         if self.keeps_unhealthy() {
             // Others find it from now on, and may be what it needs to become healthy.
-            self.tell_ready(false, Some(NOT_YET.to_owned()));
+            self.report_ready(false, Some(NOT_YET.to_owned()));
         }
         self.begin_probing(Machine::new(plan, 0), 0);
     }
 
-    /// The container was here before this process: it is told as what it was.
+    /// The container was here before this process: it is reported as what it was.
     pub(super) fn watch_adopted(&mut self, started_unix_ms: Option<u64>) {
         self.expect_remarks();
         let plan = self.plan();
         if plan.is_empty() {
-            return self.tell(Observed::Running, Urgency::Now);
+            return self.report(Observed::Running, Urgency::Now);
         }
         let age_ms = started_unix_ms.map_or(0, |started| date_ms().saturating_sub(started));
         let machine = match self.record.ready {
             Some(ready) => {
-                self.tell_ready(ready, None);
+                self.report_ready(ready, None);
                 Machine::adopted(plan, age_ms, ready)
             }
             None => {
                 match self.keeps_unhealthy() {
-                    true => self.tell_ready(false, Some(NOT_YET.to_owned())),
-                    false => self.tell(Observed::Starting, Urgency::Passing),
+                    true => self.report_ready(false, Some(NOT_YET.to_owned())),
+                    false => self.report(Observed::Starting, Urgency::Passing),
                 }
                 Machine::new(plan, age_ms)
             }
@@ -81,12 +81,12 @@ impl Supervisor {
         match standing {
             Standing::Starting if self.keeps_unhealthy() => {
                 if let Some(why) = why {
-                    self.tell_ready(false, Some(format!("{NOT_YET}: {why}")));
+                    self.report_ready(false, Some(format!("{NOT_YET}: {why}")));
                 }
             }
             Standing::Starting => {
                 if let Some(why) = why {
-                    self.tell_with(
+                    self.report_with(
                         Observed::Starting,
                         Urgency::Now,
                         Some(format!("starting: {why}")),
@@ -94,23 +94,23 @@ impl Supervisor {
                 }
             }
             Standing::Ready => {
-                self.tell_ready(true, None);
+                self.report_ready(true, None);
                 self.write_record().await;
             }
             Standing::NotReady(why) => {
                 tracing::info!(reason = why, "not ready: no new connections");
-                self.tell_ready(false, Some(format!("not ready: {why}")));
+                self.report_ready(false, Some(format!("not ready: {why}")));
                 self.write_record().await;
             }
             Standing::GivenUp(why) => {
-                self.tell_ready(true, Some(format!("{UNHEALTHY}: {why}")));
+                self.report_ready(true, Some(format!("{UNHEALTHY}: {why}")));
                 self.write_record().await;
             }
             Standing::Unhealthy(why) => {
                 let why = format!("{UNHEALTHY}: {why}");
                 // Out of the balancers before it stops answering.
                 if self.reported == Observed::Running {
-                    self.tell_ready(false, Some(why.clone()));
+                    self.report_ready(false, Some(why.clone()));
                 }
                 self.doom(why).await;
             }
@@ -128,7 +128,7 @@ impl Supervisor {
         self.node.parts.balancers.close_host(self.id.as_str()).await;
     }
 
-    pub(super) fn tell_ready(&mut self, ready: bool, message: Option<String>) {
+    pub(super) fn report_ready(&mut self, ready: bool, message: Option<String>) {
         if message.is_none() {
             self.forget_remark();
         }
@@ -144,7 +144,7 @@ impl Supervisor {
         self.shared.outbox.put(report, Urgency::Now);
     }
 
-    /// Grows with everything that this node says of the task, over restarts too.
+    /// Grows with every report of this node about the task, over restarts too.
     pub(super) fn next_change(&mut self) -> u64 {
         self.changes += 1;
         self.node.boot << 32 | u64::from(self.changes)
@@ -167,7 +167,7 @@ impl Supervisor {
         runs && !self.facts.doomed && self.facts.stopping == Stopping::NotAsked
     }
 
-    /// Ends a running container of a task that nobody has heard of for too long.
+    /// Ends a running container of a task that has been cut off from the managers for too long.
     pub(super) async fn heed_silence(&mut self) {
         if self.runs_on() && self.is_cut_off() {
             let seconds = Duration::from_millis(self.stop_after_ms()).as_secs_f64();
@@ -186,7 +186,7 @@ impl Supervisor {
     }
 }
 
-/// Resolves when nothing has been heard for so long; never for 0.
+/// Resolves after so long without contact with a manager; never for 0.
 pub(super) async fn silent(contact: &Contact, after_ms: u64) {
     if after_ms == 0 {
         return std::future::pending().await;
