@@ -148,50 +148,110 @@ fn a_compose_file_runs_and_a_second_deploy_changes_what_differs() {
         assert!(removed.code == 0 && removed.stderr.contains("volume rm shop_data"), "{removed:?}");
         cluster.good(&[&deploy[..], &["--detach"]].concat());
     }
-    until("the shop runs again", SOON, || match running(&cluster)["shop_front"].len() {
-        1 => Ok(()),
-        other => Err(other.to_string()),
+    until("the shop runs again", SOON, || {
+        let stack = cluster.json(&["stack", "ls"])[0].clone();
+        if stack["running"] == 4 { Ok(()) } else { Err(stack.to_string()) }
     });
     cluster.good(&["stack", "rm", "shop"]);
     cluster.bad(1, &["no stack `shop`"], &["stack", "ps", "shop"]);
-    an_interrupt_starts_nothing(&cluster);
     what_fails_fails_again(&cluster);
 }
 
 const WAITS: &str = "\
 services:
-  migrate:
-    image: web:1
-    command: [hang]
+  gate:
+    image: curl:1
+    entrypoint: [/busybox, sh, -c, 'until [ -e /tmp/open ]; do /busybox sleep 0.1; done; exit $$(/busybox cat /tmp/open)']
+    environment: {RUN: '1'}
+    tmpfs: [/tmp]
     restart: 'no'
     stop_grace_period: 0s
   app:
     image: web:1
-    depends_on: {migrate: {condition: service_completed_successfully}}
+    depends_on: {gate: {condition: service_completed_successfully}}
+    stop_grace_period: 0s
+  front:
+    image: web:1
+    depends_on: [app]
+    stop_grace_period: 0s
 ";
 
-/// Ctrl-C while a migration runs: what needs it stays away.
-fn an_interrupt_starts_nothing(cluster: &Cluster) {
-    let folder = Folder::new(&[("compose.yaml", WAITS)]);
+/// Runs a deploy until it waits for the gate, and sends it a signal; returns its exit code and what it printed.
+fn interrupted(cluster: &Cluster, compose: &str, signal: Signal) -> (Option<i32>, String) {
     let program = install::bin_dir().join("clusterctl").display().to_string();
     let context = cluster.lab().client_context_file().display().to_string();
-    let deploy = ["stack", "deploy", "-c", &folder.compose(), "waits"];
-    let argv = [&[program.as_str(), "--context-file", &context][..], &deploy].concat();
+    let argv = [&program, "--context-file", &context, "stack", "deploy", "-c", compose, "waits"];
     let mut command = cluster.lab().command(Place::Client, &argv).expect("a command");
     let command = command.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the deploy starts");
-    let mut talk = BufReader::new(child.stderr.take().expect("what it says"));
+    let mut talk = BufReader::new(child.stderr.take().expect("its stderr"));
     let mut said = String::new();
-    while !said.contains("waits until waits_migrate has completed") {
+    while !said.contains("waits until waits_gate has completed") {
         assert!(talk.read_line(&mut said).expect("a line") > 0, "{said}");
     }
-    let process = Pid::from_raw(i32::try_from(child.id()).expect("an id"));
-    kill(process, Signal::SIGINT).expect("it hears");
+    kill(Pid::from_raw(i32::try_from(child.id()).expect("an id")), signal).expect("it is sent");
     talk.read_to_string(&mut said).expect("the rest");
-    assert_eq!(child.wait().expect("its end").code(), Some(130), "{said}");
-    assert!(said.contains("service waits_app is not created"), "{said}");
-    assert!(!cluster.good(&["stack", "services", "waits"]).contains("waits_app"));
-    cluster.good(&["stack", "rm", "waits"]);
+    (child.wait().expect("its end").code(), said)
+}
+
+/// Lets the job `gate` end with this exit code.
+fn open_gate(cluster: &Cluster, code: u8) {
+    let line = format!("echo {code} >/tmp/code; /busybox mv /tmp/code /tmp/open");
+    until("the gate runs", SOON, || {
+        cluster.running("waits_gate").pop().ok_or("no task".to_owned())
+    });
+    // The container may end before this program has.
+    cluster.ctl(&["exec", "waits_gate", "/busybox", "sh", "-c", &line]);
+}
+
+#[test]
+fn a_deploy_goes_on_in_its_order_without_its_terminal_and_its_leader() {
+    let cluster = Cluster::up("stacks-order", 3, 1);
+    load_curl(cluster.lab());
+    let folder = Folder::new(&[("compose.yaml", WAITS)]);
+    let compose = folder.compose();
+    let images = || {
+        let listed = cluster.json(&["stack", "services", "waits"]);
+        let rows = listed.as_array().expect("a list").iter();
+        let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
+        rows.map(|row| text(&row["image"])).filter(|image| image != "curl:1").collect::<Vec<_>>()
+    };
+    let await_images = |image: &str| {
+        until("all services are changed and run", SOON * 2, || {
+            let stack = cluster.json(&["stack", "ls"])[0].clone();
+            let is_done = stack["running"] == 3 && images() == [image; 2];
+            if is_done { Ok(()) } else { Err(stack.to_string()) }
+        });
+    };
+
+    let (code, said) = interrupted(&cluster, &compose, Signal::SIGINT);
+    assert!(code == Some(130) && said.contains("waits_app stays queued"), "{code:?}: {said}");
+    assert_eq!(images(), [""; 0]);
+    assert!(cluster.good(&["explain", "waits_app"]).contains("until waits_gate has completed"));
+    cluster.lab().kill(&cluster.leader()).expect("the leader loses power");
+    until("another manager leads", SOON, || {
+        let ran = cluster.ctl(&["stack", "ps", "waits"]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+    open_gate(&cluster, 0);
+    await_images("web:1");
+
+    // Nobody watches the job fail.
+    folder.write("compose.yaml", &WAITS.replace("'1'", "'2'").replace("web:1", "web:2"));
+    interrupted(&cluster, &compose, Signal::SIGKILL);
+    open_gate(&cluster, 3);
+    until("the changes are given up", SOON, || {
+        let notices = cluster.ctl(&["stack", "ps", "waits"]).stderr;
+        let is_given_up = notices.contains("waits_app is left as it was: waits_gate failed")
+            && notices.contains("waits_front is left as it was");
+        if is_given_up { Ok(()) } else { Err(notices) }
+    });
+    assert_eq!(images(), ["web:1"; 2]);
+
+    cluster.good(&["stack", "deploy", "--detach", "-c", &compose, "waits"]);
+    assert_eq!(images(), ["web:1"; 2]);
+    open_gate(&cluster, 0);
+    await_images("web:2");
 }
 
 const CHECKED: &str = "\

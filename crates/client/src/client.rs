@@ -290,6 +290,8 @@ calls! {
     Write create_service: CreateServiceRequest -> pb::CreateServiceResponse, unless older: older::in_create;
     Write update_service: UpdateServiceRequest -> pb::UpdateServiceResponse, unless older: older::in_update;
     Write remove_service: RemoveServiceRequest -> pb::RemoveServiceResponse;
+    Read list_queued_changes: ListQueuedChangesRequest -> pb::ListQueuedChangesResponse;
+    Write withdraw_queued_changes: WithdrawQueuedChangesRequest -> pb::WithdrawQueuedChangesResponse;
     Read get_service: GetServiceRequest -> pb::GetServiceResponse;
     Read list_services: ListServicesRequest -> pb::ListServicesResponse;
     Read list_tasks: ListTasksRequest -> pb::ListTasksResponse;

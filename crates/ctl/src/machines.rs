@@ -8,6 +8,8 @@ use cluster_client::{Client, Error};
 use cluster_compose::values::constraint::ON_MANAGERS;
 use cluster_pb::types::v1 as pb;
 
+const ON_WORKERS: &str = "node.role==worker";
+
 /// Addresses of the nodes that run tasks.
 #[derive(Debug, Default)]
 pub struct Machines {
@@ -31,8 +33,15 @@ impl Machines {
         self.beside_managers.len() + self.elsewhere.len()
     }
 
-    /// What stands for a role among a service's constraints; nothing where all nodes have it. None: no node has it.
-    pub fn with_role(&self, is_manager: bool) -> Option<Vec<String>> {
+    /// The constraints that ask for a role; none if no node has it. Managers resolve roles. For those before 0.3.0, which
+    /// cannot, it is the addresses of today.
+    pub fn with_role(&self, is_manager: bool, client: &Client) -> Option<Vec<String>> {
+        let by_address = self.by_address(is_manager)?;
+        let role = if is_manager { ON_MANAGERS } else { ON_WORKERS };
+        Some(if client.queues_changes() { vec![role.to_owned()] } else { by_address })
+    }
+
+    pub fn by_address(&self, is_manager: bool) -> Option<Vec<String>> {
         let (these, others, rule) = match is_manager {
             true => (&self.beside_managers, &self.elsewhere, "in"),
             false => (&self.elsewhere, &self.beside_managers, "!in"),
@@ -47,20 +56,24 @@ impl Machines {
     }
 }
 
-/// Puts the machines in place of what a user wrote of managers: to the cluster, nodes that run tasks are workers.
-pub async fn settle_roles(spec: &mut pb::ServiceSpec, client: &mut Client) -> Result<(), Error> {
-    let Some(task) = &mut spec.task else { return Ok(()) };
-    let Some(place) = task.constraints.iter().position(|one| one == ON_MANAGERS) else {
-        return Ok(());
+/// Refuses a new `node.role==manager` that no node meets: users of Swarm expect every manager to run tasks.
+pub async fn check_roles(
+    before: Option<&pb::ServiceSpec>,
+    spec: &mut pb::ServiceSpec,
+    client: &mut Client,
+) -> Result<(), Error> {
+    let place = |spec: &pb::ServiceSpec| {
+        spec.task.as_ref()?.constraints.iter().position(|one| one == ON_MANAGERS)
     };
+    let (Some(place), None) = (place(spec), before.and_then(place)) else { return Ok(()) };
     let machines = Machines::of(client.all_nodes(false).await?);
-    let constraints = machines.with_role(true).ok_or_else(|| {
+    let constraints = machines.with_role(true, client).ok_or_else(|| {
         let message = format!("{ON_MANAGERS}: no manager's machine has a worker, which runs tasks");
         Error::usage(message).hint(
             "leave the constraint out, or choose workers with node.hostname==NAME or node.labels.zone==a",
         )
     })?;
-    task.constraints.splice(place..=place, constraints);
+    spec.task.get_or_insert_default().constraints.splice(place..=place, constraints);
     Ok(())
 }
 
@@ -124,10 +137,10 @@ mod tests {
     #[test]
     fn a_role_is_the_machines_that_have_it() {
         let some = Machines::of(nodes());
-        assert_eq!(some.with_role(true), Some(vec!["node.ip in (10.0.0.1)".to_owned()]));
-        assert_eq!(some.with_role(false), Some(vec!["node.ip !in (10.0.0.1)".to_owned()]));
+        assert_eq!(some.by_address(true), Some(vec!["node.ip in (10.0.0.1)".to_owned()]));
+        assert_eq!(some.by_address(false), Some(vec!["node.ip !in (10.0.0.1)".to_owned()]));
         let both = Machines::of(nodes().into_iter().take(2).collect());
-        assert_eq!((both.with_role(true), both.with_role(false)), (Some(Vec::new()), None));
+        assert_eq!((both.by_address(true), both.by_address(false)), (Some(Vec::new()), None));
     }
 
     #[test]

@@ -297,6 +297,9 @@ impl Tracker {
         let last = failures.find(|failure| !failure.is_empty()).map(|last| format!(": {last}"));
         match self.outcome.as_str() {
             "succeeded" => ProgressVerdict::Converged,
+            _ if self.limits.only_started && self.slots.values().any(|slot| slot.started) => {
+                ProgressVerdict::Converged
+            }
             "failed" => {
                 let reason = format!("the job failed{}", last.unwrap_or_default());
                 ProgressVerdict::Failing { reason, ways_on: None }

@@ -89,6 +89,8 @@ pub const TABLE: &[(&str, Admit)] = &[
     ("/cluster.control.v1.Control/RemoveNetwork", ADMIN),
     ("/cluster.control.v1.Control/RemoveNode", ADMIN),
     ("/cluster.control.v1.Control/RemoveService", ADMIN),
+    ("/cluster.control.v1.Control/ListQueuedChanges", ADMIN),
+    ("/cluster.control.v1.Control/WithdrawQueuedChanges", ADMIN),
     ("/cluster.control.v1.Control/RevokeUser", ADMIN),
     ("/cluster.control.v1.Control/RollBackService", ADMIN),
     ("/cluster.control.v1.Control/RotateCa", ADMIN),

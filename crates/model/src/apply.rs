@@ -8,6 +8,7 @@ mod job;
 mod managers;
 mod network;
 mod plan;
+mod queue;
 mod registry;
 mod rollout;
 mod security;
@@ -141,6 +142,10 @@ impl Step<'_> {
                 self.set_login(scope, credentials.as_ref(), *at_ms)
             }
             Command::ChangeUsers(change) => self.change_users(change),
+            Command::QueueChange { change, volumes, after, at_ms } => {
+                self.queue_change(change, volumes, after, *at_ms)
+            }
+            Command::WithdrawChanges { changes } => Ok(self.withdraw_changes(changes)),
         }
     }
 
@@ -151,6 +156,7 @@ impl Step<'_> {
         let mut cluster = cluster.clone();
         cluster.version = self.index;
         self.state.tables.cluster = Some(Arc::new(cluster));
+        self.state.derive_roles();
         Ok(Reply::Done)
     }
 
@@ -159,6 +165,7 @@ impl Step<'_> {
         let cluster = Arc::make_mut(cluster);
         edit(cluster);
         cluster.version = self.index;
+        self.state.derive_roles();
         Ok(Reply::Done)
     }
 
@@ -187,6 +194,7 @@ impl Step<'_> {
             state_since_ms: at_ms,
             last_down_ms: 0,
             down_index: 0,
+            is_beside_manager: false,
         });
         Ok(Reply::Node { id, version: self.index })
     }
@@ -264,7 +272,7 @@ impl Step<'_> {
 
     fn write_node(&mut self, mut node: Node) {
         node.version = self.index;
-        self.state.put_node(Arc::new(node));
+        self.state.put_node(node);
     }
 
     /// Writes a task and everything that follows from the write: the endpoints' version, the

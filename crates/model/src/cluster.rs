@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +76,14 @@ pub struct Manager {
     /// `ip:port` at which clients, workers and other managers reach it.
     pub address: String,
     pub joined_at_ms: u64,
+}
+
+impl Manager {
+    /// Whether it listens at this IP address.
+    pub fn is_at(&self, ip: &str) -> bool {
+        let own = self.address.parse::<SocketAddr>().map(|address| address.ip());
+        own.is_ok_and(|own| ip.parse::<IpAddr>() == Ok(own))
+    }
 }
 
 /// Text that must not be printed.

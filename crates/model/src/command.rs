@@ -16,6 +16,7 @@ use crate::files::{Content, FileKind};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::network::{NetworkSpec, Range};
 use crate::node::{NodeDescription, NodeSpec};
+use crate::queue::Dependency;
 use crate::registry::Credentials;
 use crate::security::Secure;
 use crate::service::{JobOutcome, Rollout};
@@ -229,6 +230,18 @@ pub enum Command {
     },
     /// Who administers the cluster with a certificate of their own.
     ChangeUsers(UserChange),
+    /// As [`Command::WriteService`], but made later, by the planner: see `queue`. Sent twice, the second takes the place of
+    /// the first.
+    QueueChange {
+        change: ServiceChange,
+        volumes: Vec<NewVolume>,
+        after: Vec<Dependency>,
+        at_ms: u64,
+    },
+    /// Takes changes out of the queue, each by its service's name and its version. Those that are gone count as refused.
+    WithdrawChanges {
+        changes: Vec<(String, u64)>,
+    },
 }
 
 /// A volume that a service needs.
@@ -267,6 +280,26 @@ pub enum ServiceChange {
         id: ServiceId,
         spec: Arc<ServiceSpec>,
     },
+}
+
+impl ServiceChange {
+    /// Of the service as it is afterwards.
+    pub fn id(&self) -> ServiceId {
+        let (Self::Create { id, .. } | Self::Update { id, .. } | Self::Replace { id, .. }) = self;
+        *id
+    }
+
+    pub fn spec(&self) -> &Arc<ServiceSpec> {
+        let (Self::Create { spec, .. } | Self::Update { spec, .. } | Self::Replace { spec, .. }) =
+            self;
+        spec
+    }
+
+    pub fn spec_mut(&mut self) -> &mut Arc<ServiceSpec> {
+        let (Self::Create { spec, .. } | Self::Update { spec, .. } | Self::Replace { spec, .. }) =
+            self;
+        spec
+    }
 }
 
 /// As version of a rollout in a step of a plan: the one that an earlier step of this plan wrote.
@@ -318,6 +351,10 @@ pub enum Change {
     SetBackLaunches { parent: ServiceId, last_launch_ms: u64, date_ms: u64 },
     /// The part's data has to leave its home. Refused when it is another copy by now, or on its way.
     MovePart { volume: String, part: PartName, epoch: u64, to: NodeId, ticket: u64 },
+    /// The dependencies of a queued change are met. Refused when the service has another one by now, or none.
+    MakeQueued { service: String, version: u64 },
+    /// A dependency that a queued change requires has failed. Refused in the same cases.
+    GiveUpQueued { service: String, version: u64, why: Arc<str> },
 }
 
 /// What users say to a rollout.

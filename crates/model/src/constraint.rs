@@ -31,6 +31,8 @@ pub enum Key {
     NodeId,
     NodeHostname,
     NodeIp,
+    /// `node.role` as it is parsed, and as 0.1.0 and 0.2.0 stored it: every node that runs tasks is a worker. Managers
+    /// store [`Key::MachineRole`] in its place.
     NodeRole,
     PlatformOs,
     PlatformArch,
@@ -38,6 +40,8 @@ pub enum Key {
     NodeLabel(String),
     /// Set by the worker's own command line.
     EngineLabel(String),
+    /// `node.role` as Swarm has it: `manager` where a manager runs on the same machine, else `worker`.
+    MachineRole,
 }
 
 /// What is asked of the value. Equality ignores case, as in Swarm; the orders hold only between two
@@ -138,7 +142,8 @@ impl Key {
             Key::NodeId => return Cow::Owned(node.id.to_string()),
             Key::NodeHostname => &node.name,
             Key::NodeIp => &node.description.address,
-            Key::NodeRole => "worker",
+            Key::MachineRole if node.is_beside_manager => "manager",
+            Key::NodeRole | Key::MachineRole => "worker",
             Key::PlatformOs => &node.description.os,
             Key::PlatformArch => &node.description.arch,
             Key::NodeLabel(name) => label(&node.spec.labels, name),

@@ -21,6 +21,7 @@ pub mod mutants;
 mod named;
 pub mod network;
 pub mod node;
+pub mod queue;
 pub mod registry;
 pub mod security;
 pub mod seldom;

@@ -30,6 +30,9 @@ pub struct Node {
     pub last_down_ms: u64,
     /// Log index of that.
     pub down_index: u64,
+    /// A manager runs on the same machine. The state derives it from their addresses.
+    #[serde(skip)]
+    pub is_beside_manager: bool,
 }
 
 impl Node {

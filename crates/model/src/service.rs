@@ -59,13 +59,10 @@ pub struct Revision {
     pub created_at_ms: u64,
 }
 
-/// Label that says which application a service belongs to.
-const APPLICATION: &str = "com.docker.stack.namespace";
-
 impl Service {
     /// Within its application a service is found by its short name first.
     pub fn application(&self) -> Option<&str> {
-        self.spec.labels.get(APPLICATION).map(String::as_str)
+        self.spec.application()
     }
 
     /// The task spec of one revision.
@@ -99,7 +96,7 @@ impl Service {
     /// The node still meets the constraints under which a task of this revision was placed there.
     pub fn may_stay(&self, revision: u32, node: &Node) -> bool {
         let admits =
-            |spec: Option<&Arc<TaskSpec>>| spec.is_none_or(|spec| spec.placement.admits(node));
+            |spec: Option<&Arc<TaskSpec>>| spec.is_none_or(|spec| spec.placement.keeps(node));
         admits(self.task_spec(revision)) || admits(self.rules_of(revision))
     }
 

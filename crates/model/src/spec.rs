@@ -30,6 +30,9 @@ pub const ATTENDED_LABEL: &str = "cluster.attended";
 /// over it.
 pub const OPEN_STDIN_LABEL: &str = "cluster.open-stdin";
 
+/// Label that says which application a service belongs to.
+const APPLICATION: &str = "com.docker.stack.namespace";
+
 /// Priority of a service that does not say otherwise.
 pub const PRIORITY_DEFAULT: u8 = 50;
 
@@ -102,6 +105,11 @@ impl Mode {
 }
 
 impl ServiceSpec {
+    /// The stack that the service belongs to.
+    pub fn application(&self) -> Option<&str> {
+        self.labels.get(APPLICATION).map(String::as_str)
+    }
+
     /// Some port is more than a pair of numbers, which is all that the first releases know.
     pub fn has_newer_ports(&self) -> bool {
         !self.ports.iter().chain(&self.task.host_ports).all(|port| port.is_of_first_release())

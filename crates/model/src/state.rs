@@ -6,7 +6,9 @@
 mod files;
 mod newer;
 mod pages;
+mod queue;
 mod read;
+mod roles;
 mod tasks;
 mod users;
 mod volumes;
@@ -131,6 +133,7 @@ impl From<Tables> for State {
             state.index_node(node);
         }
         state.index_volumes();
+        state.derive_roles();
         state
     }
 }
@@ -244,12 +247,13 @@ impl State {
 
 /// Writing, for `apply`: each call keeps table and indexes in step.
 impl State {
-    pub(crate) fn put_node(&mut self, node: Arc<Node>) {
+    pub(crate) fn put_node(&mut self, mut node: Node) {
+        node.is_beside_manager = self.has_manager_at(&node);
         if let Some(old) = self.tables.nodes.get(&node.id) {
             self.node_names.remove(&old.name);
         }
         self.index_node(&node);
-        self.tables.nodes.insert(node.id, node);
+        self.tables.nodes.insert(node.id, Arc::new(node));
     }
 
     fn index_node(&mut self, node: &Node) {

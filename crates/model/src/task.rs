@@ -55,7 +55,15 @@ impl Absent for Extras {
         &Self { not_before_ms: 0, target: None, beside: None, generic: Vec::new() };
 }
 
+/// What a worker's message begins with when the health check of a task failed for good.
+pub const UNHEALTHY: &str = "unhealthy";
+
 impl Task {
+    /// It failed its health check, and goes on because its spec says so.
+    pub fn is_unhealthy(&self) -> bool {
+        self.status.details.message.as_ref().is_some_and(|message| message.starts_with(UNHEALTHY))
+    }
+
     /// The container may be running, or be about to: counts against its node's capacity.
     pub fn holds_resources(&self) -> bool {
         self.node.is_some() && !self.status.state.is_terminal()

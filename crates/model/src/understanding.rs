@@ -37,7 +37,8 @@ pub struct Encryption {
 }
 
 impl TaskSpec {
-    /// The least that a worker must understand to run a task as this says.
+    /// The least that a worker must understand to run a task as this says. No released worker understands 1 or 2, but
+    /// `apply` asks this, so the steps between stay.
     pub fn needs(&self) -> u32 {
         let options = &self.container.options;
         let is_third = !options.volume_mounts.is_empty()

@@ -1,6 +1,6 @@
 //! Generated protobuf types and gRPC stubs, and the descriptor set. No hand-written logic but the size
 //! of buffers.
-#![allow(clippy::all, clippy::unwrap_used)] // The code is generated.
+#![allow(clippy::all, clippy::too_many_lines, clippy::unwrap_used)] // The code is generated.
 
 mod codec;
 

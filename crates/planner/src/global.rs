@@ -80,12 +80,16 @@ fn target(slot: &Slot<'_>) -> Option<NodeId> {
 fn standing(view: &View<'_>, node: Option<&Node>) -> NodeStanding {
     let Some(node) = node else { return NodeStanding::Leaves(Moved::NodeRemoved) };
     let meets = meets(view, node);
+    // Its machine changed its role. A user who asks for another role begins a rollout, and then the task has to go.
+    let is_rolling = view.service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over());
+    let may_keep = || !is_rolling && view.service.spec.task.placement.keeps(node);
     match (node.spec.availability, node.state) {
         (Availability::Drain, _) => NodeStanding::Leaves(Moved::NodeDrained),
         // What an unknown node is has not been heard.
         (_, NodeState::Unknown) => NodeStanding::Silent,
-        _ if !meets => NodeStanding::Leaves(Moved::ConstraintsNotMet),
+        _ if !meets && !may_keep() => NodeStanding::Leaves(Moved::ConstraintsNotMet),
         (_, NodeState::Down) => NodeStanding::Silent,
+        _ if !meets => NodeStanding::Keeps,
         (Availability::Pause, NodeState::Ready) => NodeStanding::Keeps,
         (Availability::Active, NodeState::Ready) => NodeStanding::Takes,
     }

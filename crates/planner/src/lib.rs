@@ -25,6 +25,7 @@ mod lost;
 pub mod managers;
 mod now;
 mod pass;
+pub mod queue;
 mod reaper;
 mod replicated;
 mod rest;

@@ -16,8 +16,8 @@ use crate::schedule::Looks;
 use crate::slots::{Slots, Steps, View};
 use crate::storm::Storms;
 use crate::{
-    Ids, Note, Plan, Scope, checks, cron, drain, earlier, global, job, lost, reaper, replicated,
-    rest, restart, rollout, schedule, scope, volumes,
+    Ids, Note, Plan, Scope, checks, cron, drain, earlier, global, job, lost, queue, reaper,
+    replicated, rest, restart, rollout, schedule, scope, volumes,
 };
 
 /// Slots worked on in one pass.
@@ -91,7 +91,8 @@ fn stages(service: &Service) -> &'static [StageFn] {
 /// Plans for the services in scope and for every task that waits for a node.
 ///
 /// *Guarantees*: a plan applied to the view it was made from is taken whole, and a second pass at
-/// the same time then finds nothing unless the first was bounded (`wake_at_ms` is then `now_ms`).
+/// the same time then finds nothing unless the first was bounded (`wake_at_ms` is then `now_ms`), but for queued
+/// changes whose turn has come by this plan.
 /// *Assumes*: a full pass soon after every change of a node (what is on that node is in scope at
 /// once), at start, and at `wake_at_ms`.
 pub fn plan(view: &State, scope: Scope<'_>, now: impl Into<Now>, ids: &mut Ids) -> Plan {
@@ -135,7 +136,11 @@ pub fn plan_looking(
             break;
         }
     }
-    let unfinished = pass.bounded || !services.is_empty();
+    // Last, and by the committed state: each step may be refused alone, so none may rely on these, nor these on others.
+    // What follows from them is left to the next pass. Queued changes are few, so all are looked at in any scope.
+    let of_queue: Vec<Change> = queue::plan(view).collect();
+    let unfinished = pass.bounded || !services.is_empty() || !of_queue.is_empty();
+    of_queue.into_iter().for_each(|change| pass.draft.decide(change));
     let (changes, refused) = pass.draft.finish();
     let mut plan = Plan { changes, ..pass.plan };
     if refused > 0 {

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use cluster_model::{Changes, Service, ServiceId, State};
 
 /// Services that changed since `last`, whose tasks did, or that share data with one of these: what kept
-/// the data where it is may be gone, or it may be on its way now.
+/// the data where it is may be gone, or it may be on its way now. Also those with queued changes, when the
+/// queue changed.
 pub fn concerned(last: &State, now: &State, changes: &Changes) -> BTreeSet<ServiceId> {
     let tasks = changes.tasks.iter().map(|task| task.service);
     let mut services: BTreeSet<ServiceId> = changes.services.iter().copied().chain(tasks).collect();
@@ -13,6 +14,9 @@ pub fn concerned(last: &State, now: &State, changes: &Changes) -> BTreeSet<Servi
     let mut volumes: BTreeSet<&str> = known.flatten().flat_map(volumes).collect();
     volumes.extend(changes.volumes.iter().map(String::as_str));
     services.extend(having(now, &volumes));
+    if !now.has_queue_of(last) {
+        services.extend(now.queue().map(|queued| queued.change.id()));
+    }
     services
 }
 

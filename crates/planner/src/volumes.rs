@@ -108,9 +108,13 @@ fn misplaced<'a>(
         let leaves = |part: &Part| {
             state.node(part.home).is_some_and(|home| {
                 let drained = home.spec.availability == Availability::Drain;
+                // A machine that changes its role keeps what runs there.
+                let is_kept = task.holds_resources()
+                    && task.revision == service.revision
+                    && rules.placement.keeps(home);
                 // Two services with other wishes would send it back and forth.
                 let unfit = || state.owns(volume, service.id) && !rules.placement.admits(home);
-                home.state == NodeState::Ready && (drained || unfit())
+                home.state == NodeState::Ready && (drained || !is_kept && unfit())
             })
         };
         if part.transfer.is_some() || part.epoch == 0 || !leaves(part) {

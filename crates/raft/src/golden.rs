@@ -3,7 +3,7 @@
 //!
 //! The files of tests/golden hold one line for each value: a name and its bytes in hexadecimal. A
 //! value that was changed on purpose gets a new format version and new lines; lines of a release
-//! stay. `UPDATE_GOLDEN=1 cargo test -p cluster-raft golden` writes the files anew.
+//! stay. `UPDATE_GOLDEN=1 cargo test -p cluster-raft golden` adds the lines that are missing.
 
 mod messages;
 mod samples;
@@ -49,12 +49,16 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(digits).collect()
 }
 
-/// The frozen bytes by name. With UPDATE_GOLDEN, what is written now becomes frozen.
+/// The frozen bytes by name. With UPDATE_GOLDEN, what has no line yet gets one.
 fn frozen(file: &str, now: &[(String, Vec<u8>)]) -> BTreeMap<String, Vec<u8>> {
     let path = path(file);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        let lines: String =
-            now.iter().map(|(name, bytes)| format!("{name} {}\n", hex(bytes))).collect();
+        let mut lines = std::fs::read_to_string(&path).unwrap_or_default();
+        for (name, bytes) in now {
+            if !lines.lines().any(|line| line.split(' ').next() == Some(name)) {
+                writeln!(lines, "{name} {}", hex(bytes)).unwrap();
+            }
+        }
         std::fs::write(&path, lines).unwrap();
     }
     let text = std::fs::read_to_string(&path).unwrap();
@@ -91,9 +95,18 @@ fn commands_read_and_write_as_ever() {
         assert_eq!(read, *command, "{name} reads as something else");
         assert_eq!(
             hex(&codec::encode_command(&read).unwrap()),
-            hex(bytes),
+            hex(&as_written_now(bytes)),
             "{name} is written otherwise"
         );
+    }
+}
+
+/// 0.2.0 marked commands and states with the oldest of its versions 2 to 4 that could hold them. Later releases read all
+/// three and write 4.
+fn as_written_now(frozen: &[u8]) -> Vec<u8> {
+    match frozen {
+        [2 | 3, rest @ ..] => [&[4], rest].concat(),
+        _ => frozen.to_vec(),
     }
 }
 
@@ -137,8 +150,9 @@ fn the_state_reads_and_writes_as_ever_and_apply_makes_it() {
         samples::networked_state(),
         samples::volumes::state(),
         samples::users::state(),
+        samples::queue::state(),
     ];
-    let now = ["state", "state-2", "state-3", "state-4", "state-5"]
+    let now = ["state", "state-2", "state-3", "state-4", "state-5", "state-6"]
         .into_iter()
         .zip(states)
         .map(|(name, state)| (name.to_owned(), encode(&state)))
@@ -148,6 +162,7 @@ fn the_state_reads_and_writes_as_ever_and_apply_makes_it() {
         let bytes = &frozen[name];
         assert_eq!(bytes.first(), Some(&format), "{name} claims another format");
         let read = codec::decode_state(bytes.as_slice()).unwrap();
+        let bytes = &as_written_now(bytes);
         assert_eq!(hex(&encode(&read)), hex(bytes), "{name} is written otherwise");
         assert_eq!(hex(made), hex(bytes), "apply makes another {name} of the same commands");
     }

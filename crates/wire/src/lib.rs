@@ -8,6 +8,7 @@ pub mod dispatch;
 pub mod error;
 pub mod held;
 pub mod object;
+pub mod queue;
 pub mod releases;
 pub mod spec;
 pub mod time;

@@ -76,6 +76,7 @@ static NODE: LazyLock<Node> = LazyLock::new(|| Node {
     state_since_ms: 1,
     last_down_ms: 0,
     down_index: 0,
+    is_beside_manager: false,
 });
 
 /// The input is a schedule and, behind a line end, a time zone.

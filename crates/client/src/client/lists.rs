@@ -1,7 +1,11 @@
 //! Lists that managers return page by page.
 
-use cluster_pb::control::v1::{ListNodesRequest, ListServicesRequest, ListTasksRequest};
+use cluster_pb::control::v1::{
+    ListNodesRequest, ListQueuedChangesRequest, ListServicesRequest, ListTasksRequest, QueuedChange,
+};
 use cluster_pb::types::v1::{Node, Service, Task};
+use cluster_wire::Code;
+use cluster_wire::releases::QUEUES_CHANGES;
 
 use super::Client;
 use crate::error::Error;
@@ -18,6 +22,22 @@ impl Client {
             }
             after = page.next;
         }
+    }
+
+    /// Changes of services that wait for other services, or were given up. Managers before 0.3.0 have none.
+    pub async fn queued_changes(&mut self, stale: bool) -> Result<Vec<QueuedChange>, Error> {
+        if !self.queues_changes() {
+            return Ok(Vec::new());
+        }
+        match self.list_queued_changes(ListQueuedChangesRequest { stale }).await {
+            Err(error) if error.code == Some(Code::OlderManager) => Ok(Vec::new()),
+            listed => Ok(listed?.changes),
+        }
+    }
+
+    /// False if the manager in use has responded as one before 0.3.0, which knows neither dependencies nor roles.
+    pub fn queues_changes(&self) -> bool {
+        self.understands.is_none_or(|level| level >= QUEUES_CHANGES)
     }
 
     /// All nodes; `stale` as in [`Self::all_services`].

@@ -6,7 +6,7 @@ use std::mem::take;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as types;
-use cluster_wire::releases::{REPLACES_SERVICES, UNDERSTANDS};
+use cluster_wire::releases::{QUEUES_CHANGES, REPLACES_SERVICES, UNDERSTANDS};
 use cluster_wire::{Code, Failure};
 
 /// The release that brought all of the fields of specs below; see [`cluster_wire::releases`].
@@ -37,11 +37,18 @@ impl Newer {
 pub fn in_create(request: &pb::CreateServiceRequest) -> Newer {
     let Newer(mut fields) = of_service(request.spec.as_ref());
     fields.extend(request.replaces.iter().map(|_| (REPLACES_SERVICES, "replaces".to_owned())));
+    fields.extend(queued(&request.after));
     Newer(fields)
 }
 
 pub fn in_update(request: &pb::UpdateServiceRequest) -> Newer {
-    of_service(request.spec.as_ref())
+    let Newer(mut fields) = of_service(request.spec.as_ref());
+    fields.extend(queued(&request.after));
+    Newer(fields)
+}
+
+fn queued(after: &[pb::Dependency]) -> Option<(u32, String)> {
+    after.first().map(|_| (QUEUES_CHANGES, "after".to_owned()))
 }
 
 pub fn in_forecast(request: &pb::ForecastRequest) -> Newer {

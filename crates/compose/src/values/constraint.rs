@@ -14,7 +14,7 @@ pub fn constraint(text: &str) -> Result<String, String> {
     for value in read.rule.values() {
         check(text, &read.key, value)?;
     }
-    // Which machines that is, is found out before the managers are asked.
+    // In one spelling, by which clients recognise it.
     let only_manager =
         matches!(&read.rule, Rule::Equal(role) if role.eq_ignore_ascii_case("manager"));
     Ok(match read.key == Key::NodeRole && only_manager {

@@ -8,7 +8,7 @@ use cluster_wire::Code;
 
 use crate::commands::service::images::{advice, lacks_image};
 use crate::commands::service::ls::replicas;
-use crate::commands::stack::{is_complete, stack_of};
+use crate::commands::stack::{is_complete, queue, stack_of};
 use crate::invocation::Invocation;
 use crate::output::Format;
 use crate::text::ago;
@@ -35,15 +35,29 @@ pub struct Args {
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ExplainRequest { object: args.object.clone(), stale: args.stale };
     let mut client = invocation.client()?;
-    let answer = match client.explain(request).await {
-        Err(error) if error.code == Some(Code::NotFound) => {
-            return match of_stack(args, &mut client).await?.as_slice() {
-                [] => Err(error),
-                services => show_stack(args, services, invocation),
-            };
-        }
-        answer => answer?,
+    let explained = client.explain(request).await;
+    let mut queue = match &explained {
+        Err(error) if error.code != Some(Code::NotFound) => Vec::new(),
+        _ => client.queued_changes(args.stale).await?,
     };
+    let name = explained.as_ref().map_or(&args.object, |service| &service.service_name).clone();
+    queue.retain(|queued| queued.service == name || explained.is_err() && queued.stack == name);
+    let mut answer = match explained {
+        Err(error) if error.code == Some(Code::NotFound) => {
+            if let Some(queued) = queue.iter().find(|queued| queued.service == name) {
+                let (service_id, service_name) = (queued.service_id.clone(), name);
+                ExplainResponse { service_id, service_name, ..Default::default() }
+            } else {
+                queue::report(&queue, invocation);
+                return match of_stack(args, &mut client).await?.as_slice() {
+                    [] => Err(error),
+                    services => show_stack(args, services, invocation),
+                };
+            }
+        }
+        explained => explained?,
+    };
+    answer.remarks.extend(queue.iter().map(queue::describe));
     let view = ExplainView::from(with_images(answer, &mut client).await);
     match args.output {
         Format::Json => invocation.printer.json(&view),

@@ -1,4 +1,4 @@
-//! `stack deploy|diff|config|ls|services|ps|inspect|rm`: services of Compose files.
+//! `stack deploy|cancel|diff|config|ls|services|ps|inspect|rm`: services of Compose files.
 
 mod build;
 mod compare;
@@ -10,6 +10,7 @@ mod fixed;
 mod forecast;
 mod outcome;
 mod present;
+pub mod queue;
 mod rm;
 mod show;
 
@@ -24,6 +25,8 @@ use crate::invocation::Invocation;
 pub enum Verb {
     /// Deploy a Compose file, and wait until its services run
     Deploy(Box<deploy::Args>),
+    /// Withdraw what a deploy has left waiting for other services
+    Cancel(queue::CancelArgs),
     /// Show what a deploy would change, key by key
     Diff(diff::Args),
     /// Print the merged and resolved Compose file
@@ -43,6 +46,7 @@ pub enum Verb {
 pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
         Verb::Deploy(args) => deploy::run(args, invocation).await,
+        Verb::Cancel(args) => queue::cancel(args, invocation).await,
         Verb::Diff(args) => diff::run(args, invocation).await,
         Verb::Config(args) => config::run(args, invocation),
         Verb::Ls(args) => show::ls(args, invocation).await,

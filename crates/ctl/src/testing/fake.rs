@@ -41,6 +41,7 @@ pub struct Script {
     /// The cluster's time; none: nothing is said of it.
     pub time_ms: Option<u64>,
     pub service: pb::GetServiceResponse,
+    pub queue: Vec<pb::QueuedChange>,
     pub tasks: pb::ListTasksResponse,
     pub nodes: Vec<types::Node>,
     pub watch: Vec<pb::WatchServiceResponse>,
@@ -314,6 +315,13 @@ usual! {
         let name = &request.service;
         script.service.service = script.service.service.take().filter(|known| known.id != *name);
         pb::RemoveServiceResponse { id: format!("id-of-{name}") }
+    };
+    list_queued_changes(ListQueuedChangesRequest) -> ListQueuedChangesResponse: |script, _| {
+        pb::ListQueuedChangesResponse { changes: script.queue.clone(), index: 1 }
+    };
+    withdraw_queued_changes(WithdrawQueuedChangesRequest) -> WithdrawQueuedChangesResponse: |script, request| {
+        script.queue.retain(|queued| !request.changes.contains_key(&queued.service));
+        pb::WithdrawQueuedChangesResponse { withdrawn: u32::try_from(request.changes.len()).unwrap() }
     };
     get_service(GetServiceRequest) -> GetServiceResponse: |script, _| script.service.clone();
     list_services(ListServicesRequest) -> ListServicesResponse: |script, request| {

@@ -12,6 +12,7 @@ mod managers;
 mod networks;
 mod node;
 mod page;
+mod queue;
 mod secrets;
 mod security;
 mod service;
@@ -62,6 +63,8 @@ control! {
     service::list_revisions(ListRevisionsRequest) -> ListRevisionsResponse;
     service::roll_back_service(RollBackServiceRequest) -> RollBackServiceResponse;
     service::steer_rollout(SteerRolloutRequest) -> SteerRolloutResponse;
+    queue::list_queued_changes(ListQueuedChangesRequest) -> ListQueuedChangesResponse;
+    queue::withdraw_queued_changes(WithdrawQueuedChangesRequest) -> WithdrawQueuedChangesResponse;
     task::list_tasks(ListTasksRequest) -> ListTasksResponse;
     node::list_nodes(ListNodesRequest) -> ListNodesResponse;
     node::get_node(GetNodeRequest) -> GetNodeResponse;

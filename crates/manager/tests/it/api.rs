@@ -256,8 +256,12 @@ async fn nobody_publishes_the_port_of_the_workers() {
 async fn a_service_is_replaced_at_once_or_not_at_all() {
     let cluster = Cluster::new().await;
     let mut api = cluster.control(0);
-    let create =
-        |spec, replaces| pb::CreateServiceRequest { spec: Some(spec), replaces, keep_tag: true };
+    let create = |spec, replaces| pb::CreateServiceRequest {
+        spec: Some(spec),
+        replaces,
+        keep_tag: true,
+        after: vec![],
+    };
     let old = api.create_service(create(spec("web", 1, 0), None)).await.unwrap().into_inner();
     let global =
         types::ServiceSpec { mode: types::service_spec::Mode::Global.into(), ..spec("web", 0, 0) };

@@ -7,6 +7,7 @@ use super::Step;
 use crate::command::{Refusal, Reply};
 use crate::files::{Content, FileKind, FileUse, StoredFile, TOTAL_BYTES_MAX, template};
 use crate::id::ServiceId;
+use crate::queue::QueuedChange;
 use crate::service::Service;
 use crate::spec::ServiceSpec;
 use crate::validate::{self, Invalid};
@@ -73,11 +74,26 @@ impl Step<'_> {
             .filter(|service| used(&service.spec).iter().any(follows))
             .map(|service| (service.id, service.version, (*service.spec).clone()))
             .collect();
+        let follow = |spec: &mut ServiceSpec| {
+            let files = spec.task.container.options.files.iter_mut();
+            files.filter(|using| follows(using)).for_each(|using| using.version = file.newest());
+        };
+        // Or they would bring the old version back when their turn comes.
+        let is_follower = |queued: &&QueuedChange| {
+            let spec = queued.change.spec();
+            let is_same_run =
+                |base: &Arc<ServiceSpec>| spec.mode.is_job() && base.task == spec.task;
+            queued.is_waiting()
+                && used(spec).iter().any(follows)
+                && !queued.base.as_ref().is_some_and(is_same_run)
+        };
+        let waiting: Vec<QueuedChange> = self.state.queue().filter(is_follower).cloned().collect();
+        for mut queued in waiting {
+            follow(Arc::make_mut(queued.change.spec_mut()));
+            self.state.put_queued(queued);
+        }
         for (id, version, mut spec) in followers {
-            let files = &mut spec.task.container.options.files;
-            files.iter_mut().filter(|using| follows(using)).for_each(|using| {
-                using.version = file.newest();
-            });
+            follow(&mut spec);
             if let Err(refusal) = self.update_service(id, version, &Arc::new(spec), at_ms, &[])
                 && let Ok(service) = self.existing_service(id)
             {
@@ -216,11 +232,14 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Those that revisions of services name.
+    /// Those that revisions of services and waiting changes name.
     fn used_versions(&self) -> BTreeSet<(u64, u32)> {
         let revisions = self.state.services().flat_map(|service| service.revisions.values());
-        let used = revisions.flat_map(|revision| &revision.task.container.options.files);
-        used.map(FileUse::key).collect()
+        let kept = revisions.flat_map(|revision| &revision.task.container.options.files);
+        let waiting = self.state.queue().filter(|queued| queued.is_waiting());
+        kept.chain(waiting.flat_map(|queued| used(queued.change.spec())))
+            .map(FileUse::key)
+            .collect()
     }
 
     fn forget_unused_versions(&mut self) {

@@ -68,6 +68,12 @@ impl Step<'_> {
             Change::MovePart { volume, part, epoch, to, ticket } => {
                 one(self.move_part_on(at_ms, volume, *part, *epoch, (*to, *ticket)))
             }
+            Change::MakeQueued { service, version } => {
+                one(self.make_queued_change(at_ms, service, *version))
+            }
+            Change::GiveUpQueued { service, version, why } => {
+                one(self.give_up_change(service, *version, why))
+            }
         }
     }
 

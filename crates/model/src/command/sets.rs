@@ -1,64 +1,66 @@
 //! Which set of commands each command belongs to.
 //!
 //! A release that adds a command, a step of a plan, or a field to what a command carries, opens a
-//! new set. An encoded command says its set in its first byte. Managers tell the leader the newest
+//! new set. An encoded command says its set in its first byte. Managers report to the leader the newest
 //! set that they understand, and the leader takes a command into the log only when all of them
 //! understand it; a manager that meets a newer one in its log stops rather than guess.
 
 use super::{Change, Command, ServiceChange};
-use crate::spec::EndpointMode;
+use crate::spec::ServiceSpec;
 use crate::task::{Moved, Reason};
 
-/// The oldest set: what every manager understands.
+/// The set of 0.1.0: what every manager understands.
 pub const OLDEST_COMMANDS: u8 = 1;
-
+/// The set of 0.2.0. It also wrote commands as sets 2 and 3, at which no release stopped.
+const OF_0_2: u8 = 4;
+/// The set of 0.3.0, which also brought sets 5 and 6. Later releases open one set each.
+const OF_0_3: u8 = 7;
 /// The newest set that this program understands.
-pub const COMMANDS: u8 = 6;
+pub const COMMANDS: u8 = OF_0_3;
 
-/// Earlier managers refuse more, and their states would go apart from ours.
-const PORTS_OF_FIRST_RELEASE: usize = 256;
+/// Managers of 0.1.0 refuse more, and their states would differ from ours.
+const PORTS_OF_0_1: usize = 256;
+
+fn set_of(spec: &ServiceSpec) -> u8 {
+    let container = &spec.task.container;
+    let needs_0_2 = !container.options.is_empty()
+        || spec.has_newer_ports()
+        || spec.ports.len() + spec.task.host_ports.len() > PORTS_OF_0_1
+        || container.hostname.as_ref().is_some_and(|name| name.contains("{{"));
+    match needs_0_2 {
+        _ if spec.task.placement.asks_for_machine_role() => OF_0_3,
+        true => OF_0_2,
+        false => OLDEST_COMMANDS,
+    }
+}
 
 impl Command {
-    /// The first set that has this command with all that it carries.
+    /// The oldest set that a manager must understand to apply this command with all that it carries.
     pub fn set(&self) -> u8 {
         match self {
             Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => {
-                let options = &spec.task.container.options;
-                let is_third = !options.networks.is_empty()
-                    || !options.files.is_empty()
-                    || options.endpoint_mode != EndpointMode::default()
-                    || spec.has_newer_ports()
-                    || spec.ports.len() + spec.task.host_ports.len() > PORTS_OF_FIRST_RELEASE;
-                let has_placeholder = |name: &String| name.contains("{{");
-                let is_fourth = !options.volume_mounts.is_empty()
-                    || options.keep_unhealthy
-                    || options.files.iter().any(|using| using.writable)
-                    || options.network_owner().is_some()
-                    || spec.task.container.hostname.as_ref().is_some_and(has_placeholder);
-                match options.is_empty() {
-                    _ if is_fourth => 4,
-                    _ if is_third => 3,
-                    true => 1,
-                    false => 2,
-                }
+                set_of(spec)
             }
-            Command::SetLogin { .. } => 2,
-            Command::CreateNetwork { .. }
+            Command::WriteService { service, .. } => match service {
+                ServiceChange::Replace { spec, .. } => set_of(spec).max(6),
+                _ => set_of(service.spec()).max(OF_0_2),
+            },
+            Command::SetLogin { .. }
+            | Command::CreateNetwork { .. }
             | Command::RemoveNetwork { .. }
             | Command::ExtendNetwork { .. }
             | Command::CreateFile { .. }
             | Command::UpdateFile { .. }
-            | Command::RemoveFile { .. } => 3,
-            Command::WriteService { service: ServiceChange::Replace { .. }, .. } => 6,
-            Command::CreateVolume { .. }
-            | Command::WriteService { .. }
+            | Command::RemoveFile { .. }
+            | Command::CreateVolume { .. }
             | Command::RemoveVersion { .. }
             | Command::UpdateVolume { .. }
             | Command::RemoveVolume { .. }
             | Command::ResetPart { .. }
             | Command::MovePart { .. }
-            | Command::RecordVolumes { .. } => 4,
+            | Command::RecordVolumes { .. } => OF_0_2,
             Command::ChangeUsers(_) => 5,
+            Command::QueueChange { .. } | Command::WithdrawChanges { .. } => OF_0_3,
             Command::Bootstrap(_)
             | Command::RemoveService { .. }
             | Command::RollBackService { .. }
@@ -75,7 +77,7 @@ impl Command {
             | Command::RecordStatus { .. }
             | Command::UpdateUpkeep { .. }
             | Command::Recover { .. }
-            | Command::Secure(_) => 1,
+            | Command::Secure(_) => OLDEST_COMMANDS,
             Command::Plan { changes, .. } => {
                 changes.iter().map(Change::set).max().unwrap_or(OLDEST_COMMANDS)
             }
@@ -86,14 +88,14 @@ impl Command {
 impl Change {
     /// As [`Command::set`].
     pub fn set(&self) -> u8 {
-        let is_fourth = |reason: &Reason| *reason == Reason::Reschedule(Moved::Volume);
+        let is_newer = |reason: &Reason| *reason == Reason::Reschedule(Moved::Volume);
         match self {
             Change::CreateTasks { tasks, .. }
-                if tasks.iter().any(|task| is_fourth(&task.reason)) =>
+                if tasks.iter().any(|task| is_newer(&task.reason)) =>
             {
-                4
+                OF_0_2
             }
-            Change::SetDesired { reason, .. } if is_fourth(reason) => 4,
+            Change::SetDesired { reason, .. } if is_newer(reason) => OF_0_2,
             Change::CreateTasks { .. }
             | Change::Assign { .. }
             | Change::SetDesired { .. }
@@ -106,9 +108,11 @@ impl Change {
             | Change::FinishJob { .. }
             | Change::Launch { .. }
             | Change::SkipLaunch { .. }
-            | Change::RemoveJob { .. } => 1,
-            Change::BindVolumes { .. } | Change::SetBackLaunches { .. } => 2,
-            Change::MovePart { .. } => 4,
+            | Change::RemoveJob { .. } => OLDEST_COMMANDS,
+            Change::BindVolumes { .. }
+            | Change::SetBackLaunches { .. }
+            | Change::MovePart { .. } => OF_0_2,
+            Change::MakeQueued { .. } | Change::GiveUpQueued { .. } => OF_0_3,
         }
     }
 }

@@ -176,7 +176,7 @@ impl fmt::Display for Key {
             Key::NodeId => f.write_str("node.id"),
             Key::NodeHostname => f.write_str("node.hostname"),
             Key::NodeIp => f.write_str("node.ip"),
-            Key::NodeRole => f.write_str("node.role"),
+            Key::NodeRole | Key::MachineRole => f.write_str("node.role"),
             Key::PlatformOs => f.write_str("node.platform.os"),
             Key::PlatformArch => f.write_str("node.platform.arch"),
             Key::NodeLabel(name) => write!(f, "node.labels.{name}"),

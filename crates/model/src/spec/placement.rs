@@ -24,6 +24,18 @@ impl Placement {
     pub fn admits(&self, node: &Node) -> bool {
         self.constraints.iter().all(|constraint| constraint.holds(node))
     }
+
+    /// A task that is on the node may stay. The role of its machine does not count for that: a recovery leaves one manager
+    /// for a while, and must not take the tasks from the machines of the others.
+    pub fn keeps(&self, node: &Node) -> bool {
+        let mut lasting = self.constraints.iter().filter(|it| it.key != Key::MachineRole);
+        lasting.all(|constraint| constraint.holds(node))
+    }
+
+    /// Whether a constraint has a key that came with 0.3.0.
+    pub(crate) fn asks_for_machine_role(&self) -> bool {
+        self.constraints.iter().any(|constraint| constraint.key == Key::MachineRole)
+    }
 }
 
 /// Which of equally suitable nodes is better.

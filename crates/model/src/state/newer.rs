@@ -15,6 +15,7 @@ use crate::files::{FileKind, StoredFile};
 use crate::id::{NetworkId, NodeId};
 use crate::network::{Holder, Network, Networks, Range};
 use crate::node::NodeState;
+use crate::queue::QueuedChange;
 use crate::registry::Login;
 use crate::service::Service;
 use crate::spec::TaskSpec;
@@ -22,16 +23,14 @@ use crate::task::Task;
 use crate::user::{Shared, User};
 use crate::volume::{PartCopy, PlainPart, Volume};
 
-/// Format of states that the first release reads.
+/// Format of states that 0.1.0 reads.
 pub const FIRST_FORMAT: u8 = 1;
-/// Has credentials, homes of volumes, or options of containers.
-const SECOND_FORMAT: u8 = 2;
-/// Has networks, secrets or configs, or ports of UDP and other ways.
-const THIRD_FORMAT: u8 = 3;
-/// Has volumes.
+/// What 0.2.0 reads. It also wrote formats 2 and 3, at which no release stopped.
 const FOURTH_FORMAT: u8 = 4;
-/// Newest format of states: has users.
-pub const FORMAT: u8 = 5;
+/// Has users.
+const FIFTH_FORMAT: u8 = 5;
+/// Newest format of states, of 0.3.0: has queued changes, or constraints on the roles of machines.
+pub const FORMAT: u8 = 6;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NewerTables {
@@ -85,6 +84,19 @@ pub(crate) struct FifthTables {
     pub shared: Option<Shared>,
     /// Log index of the last change of the two above.
     pub version: u64,
+    #[serde(
+        deserialize_with = "crate::security::tail::deserialize",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub sixth: Option<Arc<SixthTables>>,
+}
+
+/// Those of the sixth format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SixthTables {
+    /// By the service's name.
+    #[serde(deserialize_with = "read::table")]
+    pub queue: OrdMap<String, Arc<QueuedChange>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,25 +110,27 @@ pub(crate) struct StoredVolume(#[serde(with = "crate::named")] pub Volume);
 impl State {
     /// The oldest format that can hold this state.
     pub fn format(&self) -> u8 {
-        let newer = self.tables.newer.is_some()
-            || self.services().any(|service| {
+        let tasks = || {
+            self.services().flat_map(|service| {
                 let kept = service.revisions.values().map(|revision| &*revision.task);
-                kept.chain([&service.spec.task]).any(|task| !task.container.options.is_empty())
-            });
-        let is_third = |task: &TaskSpec| {
-            !task.container.options.files.is_empty()
+                kept.chain([&service.spec.task])
+            })
+        };
+        let is_newer = |task: &TaskSpec| {
+            !task.container.options.is_empty()
                 || !task.host_ports.iter().all(|port| port.is_of_first_release())
         };
-        let uses_third = |service: &Service| {
-            service.spec.has_newer_ports()
-                || service.revisions.values().any(|revision| is_third(&revision.task))
-        };
-        match newer {
-            _ if self.fifth().is_some() => FORMAT,
-            _ if self.fourth().is_some() => FOURTH_FORMAT,
-            _ if self.third().is_some() || self.services().any(uses_third) => THIRD_FORMAT,
-            true => SECOND_FORMAT,
-            false => FIRST_FORMAT,
+        if self.sixth().is_some() || tasks().any(|task| task.placement.asks_for_machine_role()) {
+            FORMAT
+        } else if self.fifth().is_some() {
+            FIFTH_FORMAT
+        } else if self.tables.newer.is_some()
+            || tasks().any(is_newer)
+            || self.services().any(|service| service.spec.has_newer_ports())
+        {
+            FOURTH_FORMAT
+        } else {
+            FIRST_FORMAT
         }
     }
 
@@ -218,8 +232,16 @@ impl State {
         self.fourth()?.fifth.as_deref()
     }
 
+    pub(super) fn sixth(&self) -> Option<&SixthTables> {
+        self.fifth()?.sixth.as_deref()
+    }
+
+    pub(super) fn edit_sixth<T>(&mut self, edit: impl FnOnce(&mut SixthTables) -> T) -> T {
+        self.edit_fifth(|fifth| edit_unless_empty(&mut fifth.sixth, edit))
+    }
+
     pub(super) fn edit_fifth<T>(&mut self, edit: impl FnOnce(&mut FifthTables) -> T) -> T {
-        self.edit_fourth(|fourth| edit(Arc::make_mut(fourth.fifth.get_or_insert_default())))
+        self.edit_fourth(|fourth| edit_unless_empty(&mut fourth.fifth, edit))
     }
 
     pub(super) fn edit_fourth<T>(&mut self, edit: impl FnOnce(&mut FourthTables) -> T) -> T {
@@ -227,12 +249,7 @@ impl State {
     }
 
     pub(crate) fn edit_third<T>(&mut self, edit: impl FnOnce(&mut ThirdTables) -> T) -> T {
-        self.edit_newer(|newer| {
-            let mut third = newer.third.take().unwrap_or_default();
-            let result = edit(Arc::make_mut(&mut third));
-            newer.third = (*third != ThirdTables::default()).then_some(third);
-            result
-        })
+        self.edit_newer(|newer| edit_unless_empty(&mut newer.third, edit))
     }
 
     /// Credentials for registries, by what they are for.
@@ -284,9 +301,17 @@ impl State {
     }
 
     pub(crate) fn edit_newer<T>(&mut self, edit: impl FnOnce(&mut NewerTables) -> T) -> T {
-        let mut newer = self.tables.newer.take().unwrap_or_default();
-        let result = edit(Arc::make_mut(&mut newer));
-        self.tables.newer = (*newer != NewerTables::default()).then_some(newer);
-        result
+        edit_unless_empty(&mut self.tables.newer, edit)
     }
+}
+
+/// Edits tables that are stored only while they hold something.
+fn edit_unless_empty<Tables: Clone + Default + PartialEq, T>(
+    stored: &mut Option<Arc<Tables>>,
+    edit: impl FnOnce(&mut Tables) -> T,
+) -> T {
+    let mut tables = stored.take().unwrap_or_default();
+    let result = edit(Arc::make_mut(&mut tables));
+    *stored = (*tables != Tables::default()).then_some(tables);
+    result
 }

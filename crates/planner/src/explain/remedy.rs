@@ -174,6 +174,12 @@ fn constraint(constraint: &Constraint, service: &str) -> String {
         Key::NodeRole => {
             return format!("managers run no tasks, all nodes that do are workers; {drop}");
         }
+        Key::MachineRole => {
+            return format!(
+                "a node has the role `manager` where a manager and a worker share a machine, else `worker`; add such \
+                 a worker, or {drop}"
+            );
+        }
         Key::PlatformArch if constraint.in_words_of_nodes() != *constraint => {
             let known = constraint.in_words_of_nodes();
             return format!(

@@ -88,6 +88,7 @@ fn is_unique(key: &Key) -> bool {
     match key {
         Key::NodeId | Key::NodeHostname | Key::NodeIp => true,
         Key::NodeRole
+        | Key::MachineRole
         | Key::PlatformOs
         | Key::PlatformArch
         | Key::NodeLabel(_)

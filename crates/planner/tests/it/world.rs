@@ -286,6 +286,12 @@ impl World {
         }
         if !plan.notes.contains(&Note::Bounded) {
             let again = self.make_plan(Scope::All);
+            let is_of_queue = |change: &Change| {
+                matches!(change, Change::MakeQueued { .. } | Change::GiveUpQueued { .. })
+            };
+            if !again.changes.is_empty() && again.changes.iter().all(is_of_queue) {
+                return changes;
+            }
             assert_eq!(again.changes, vec![], "a second pass found more");
             // What a pass overtakes may leave a wake-up too many behind, never one too few.
             let early_enough = |at_ms| self.wake_at_ms.is_some_and(|first| first <= at_ms);

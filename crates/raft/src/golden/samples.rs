@@ -1,6 +1,7 @@
 //! One value of each kind that is frozen, with every variant of what it is made of.
 
 mod plans;
+pub(super) mod queue;
 mod services;
 pub(super) mod users;
 pub(super) mod volumes;
@@ -30,7 +31,7 @@ const TASK: TaskId = TaskId(1000);
 const AT_MS: u64 = 1_700_000_000_000;
 
 /// Number of kinds that `kind` tells apart.
-pub(super) const KINDS: usize = 36;
+pub(super) const KINDS: usize = 38;
 
 /// A command's kind. A new one needs a number here and a sample below.
 pub(super) fn kind(command: &Command) -> usize {
@@ -71,6 +72,8 @@ pub(super) fn kind(command: &Command) -> usize {
         Command::RecordVolumes { .. } => 33,
         Command::RemoveVersion { .. } => 34,
         Command::ChangeUsers(_) => 35,
+        Command::QueueChange { .. } => 36,
+        Command::WithdrawChanges { .. } => 37,
     }
 }
 
@@ -140,7 +143,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     for (name, secure) in secures() {
         all.push((format!("secure-{name}"), Command::Secure(secure)));
     }
-    let newer = volumes::commands().into_iter().chain(users::commands());
+    let newer = volumes::commands().into_iter().chain(users::commands()).chain(queue::commands());
     all.extend(newer.map(|(name, one)| (name.to_owned(), one)));
     for change in changes() {
         let name = format!("plan-{}", change_name(&change));

@@ -24,7 +24,7 @@ use crate::progress::{Limits, Picture, ProgressVerdict, Tracker, draw};
 use crate::text::{moment, until};
 
 /// How long managers may be out of reach, in one go, before the wait is given up.
-const BLIND_MAX: Duration = Duration::from_secs(30);
+pub const BLIND_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, clap::Args)]
@@ -65,6 +65,10 @@ pub struct Patience {
 impl Patience {
     pub fn is_quiet(&self) -> bool {
         self.quiet
+    }
+
+    pub fn wait_timeout(&self) -> Duration {
+        self.wait_timeout
     }
 
     pub fn is_detached(&self) -> bool {
@@ -175,8 +179,8 @@ fn tell(
                 && !lines.is_empty()
                 && lines.iter().all(|line| line.state == "complete");
             let what = match (goal.is_job || has_ended, patience.only_started) {
-                (true, _) => "completed",
-                (false, true) => "has started",
+                (_, true) => "has started",
+                (true, false) => "completed",
                 (false, false) => "converged",
             };
             format!("service {} {what}", goal.name)

@@ -23,7 +23,7 @@ use super::settings::{self, Settings};
 use super::{check, doubts};
 use crate::flags;
 use crate::invocation::Invocation;
-use crate::machines::settle_roles;
+use crate::machines::check_roles;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -155,7 +155,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         .extend(doubts::flag_after_image::<Args>(args.image_and_args.get(1..).unwrap_or_default()));
     doubts::warn(invocation, &doubts);
     let mut client = invocation.client()?;
-    settle_roles(&mut spec, &mut client).await?;
+    check_roles(None, &mut spec, &mut client).await?;
     let keep_tag = args.registry.no_resolve_image;
     let request = CreateServiceRequest { spec: Some(spec.clone()), keep_tag, ..Default::default() };
     let explain = |error| check::explain(check::Verb::Create, &spec, error);

@@ -24,7 +24,7 @@ use super::version::Expected;
 use super::{check, doubts, order, scale};
 use crate::flags::secret_content;
 use crate::invocation::Invocation;
-use crate::machines::settle_roles;
+use crate::machines::check_roles;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -123,7 +123,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut spec = before.clone();
     change(&mut spec, args)?;
     order::keep(&mut spec, &before);
-    settle_roles(&mut spec, &mut client).await?;
+    check_roles(Some(&before), &mut spec, &mut client).await?;
     let file_data = new_contents(&mut spec, &args.change, invocation)?;
     // A tag may lead to something new by now, though it is the same text.
     let asks_for_nothing = args.change.image.is_none() && check::is_same(&before, &spec);
@@ -146,6 +146,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         look_up_tag: args.change.image.is_some(),
         keep_tag: args.registry.no_resolve_image,
         file_data,
+        after: Vec::new(),
     };
     let explain = |error| check::explain(check::Verb::Update, &spec, error);
     if args.dry_run.dry_run {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cluster_client::Error;
+use cluster_client::{Client, Error};
 use cluster_compose::stack::{ExternalKind, Stack, StackService, StoredFile};
 use cluster_compose::values::port::written;
 use cluster_compose::values::secrets::kind_number;
@@ -12,6 +12,7 @@ use cluster_pb::control::v1::Volume;
 use cluster_pb::types::v1 as pb;
 
 use super::fixed;
+use super::outcome::has_ended;
 use super::present::{Present, name_of, stack_of};
 use crate::commands::service::{check as spec, order};
 
@@ -209,9 +210,23 @@ fn refuse_taken_ports<'a>(
 }
 
 /// Nodes that are managers' machines, or others. Returns what to say about it.
-pub fn place_by_role(member: &mut StackService, present: &Present) -> Option<String> {
+pub fn place_by_role(
+    member: &mut StackService,
+    present: &Present,
+    client: &Client,
+) -> Option<String> {
     let is_manager = member.beside_managers?;
-    match present.machines.with_role(is_manager) {
+    // Any change runs a job again, so one keeps the addresses that 0.2.0 wrote in place of the role.
+    let ended = present.service(&member.spec.name).filter(|it| member.is_job() || has_ended(it));
+    let stored = ended.and_then(|service| service.spec.as_ref()?.task.as_ref());
+    let kept = present.machines.by_address(is_manager).filter(|addresses| {
+        stored.is_some_and(|task| {
+            let is_of_role = |constraint: &String| constraint.starts_with("node.role");
+            addresses.iter().all(|it| task.constraints.contains(it))
+                && !task.constraints.iter().any(is_of_role)
+        })
+    });
+    match kept.or_else(|| present.machines.with_role(is_manager, client)) {
         Some(constraints) => {
             member.spec.task.get_or_insert_default().constraints.extend(constraints);
             None

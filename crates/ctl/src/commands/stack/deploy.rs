@@ -4,6 +4,7 @@
 //! `steps`.
 
 mod left;
+mod order;
 mod steps;
 
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use super::compare::{admit, gone, notices, place_by_role, refuse_ports_left_behi
 use super::files::{Files, refuse_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
 use super::rm::is_gone;
-use super::{build, forecast};
+use super::{build, forecast, queue};
 use crate::commands::service::converge::Patience;
 use crate::commands::service::dry_run::{self, DryRun};
 use crate::flags;
@@ -28,10 +29,10 @@ use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Changes only what differs from the file: the same file again restarts nothing. Services start after \
-                  those that they depend on, also with --detach; if one fails, the others stay as they were. Ctrl-C \
-                  ends the deploy; once all services are changed, it only ends the wait. Volumes and their data are \
-                  never removed."
+    after_help = "Changes only what differs from the file: the same file again restarts nothing. The managers start and \
+                  update services after those that they depend on; if one fails, its dependents stay as they were. \
+                  Ctrl-C and --detach only end the wait; `clusterctl stack cancel` withdraws what has not begun. \
+                  Volumes and their data are never removed."
 )]
 pub struct Args {
     #[command(flatten)]
@@ -74,7 +75,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut present = Present::read(&mut client, false).await?;
     let mut stack = project.read_beside(&present, invocation)?;
     for member in &mut stack.services {
-        if let Some(notice) = place_by_role(member, &present) {
+        if let Some(notice) = place_by_role(member, &present, &client) {
             invocation.printer.say(&format!("notice: {notice}"));
         }
     }
@@ -93,6 +94,19 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     dry_run::refuse_invalid(&mut client, forecast::changes(&stack, &present, &[])).await?;
     build::images(&mut stack, invocation).await?;
+    // The later deploy wins. A change of the earlier one may have been made since the services were read.
+    let withdrawn = queue::withdraw_all(&mut client, &stack.name).await?;
+    if !withdrawn.is_empty() {
+        present.services = client.all_services(false).await?;
+    }
+    for queued in withdrawn.iter().filter(|queued| queued.failure.is_empty()) {
+        if stack.services.iter().all(|member| member.spec.name != queued.service) {
+            let what = queue::untouched(&queued.service, !queued.creates);
+            invocation
+                .printer
+                .say(&format!("notice: {what}: only an earlier deploy had queued it"));
+        }
+    }
     let gone: Vec<&pb::Service> = gone(&stack, &present).collect();
     for service in gone {
         let name = name_of(service);

@@ -56,7 +56,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let present = Present::read(&mut client, false).await?;
     let mut stack = project.read_beside(&present, invocation)?;
     for member in &mut stack.services {
-        place_by_role(member, &present);
+        place_by_role(member, &present, &client);
     }
     admit(&stack, &present)?;
     notices(&stack, &present).iter().for_each(|line| invocation.printer.say(line));

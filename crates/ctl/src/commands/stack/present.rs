@@ -115,3 +115,8 @@ pub fn name_of(service: &Service) -> &str {
 pub fn stack_of(service: &Service) -> Option<&str> {
     service.spec.as_ref()?.labels.get(LABEL).map(String::as_str)
 }
+
+pub fn unknown(stack: &str) -> Error {
+    Error::refused(format!("this cluster has no stack `{stack}`"))
+        .hint("`clusterctl stack ls` lists them")
+}

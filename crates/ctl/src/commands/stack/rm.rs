@@ -10,8 +10,8 @@ use cluster_pb::control::v1::{
 };
 use cluster_wire::Code;
 
-use super::present::{Present, is_of, name_of, stack_of};
-use super::show::unknown;
+use super::present::{Present, is_of, name_of, stack_of, unknown};
+use super::queue;
 use crate::invocation::{Invocation, for_each};
 
 /// Longer than tasks get to end, unless their service says more.
@@ -42,8 +42,9 @@ async fn remove(
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
+    // First, so that no service is created after the others were listed.
+    let mut removed = queue::withdraw_all(client, stack).await?.len();
     let present = Present::read(client, false).await?;
-    let mut removed = 0;
     for service in present.of_stack(stack) {
         let request = RemoveServiceRequest { service: service.id.clone(), version: None };
         is_gone(client.remove_service(request).await.map(drop))?;

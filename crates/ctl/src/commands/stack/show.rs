@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use cluster_client::Error;
 use cluster_client::view::ServiceView;
+use cluster_pb::control::v1::QueuedChange;
 use cluster_pb::types::v1::Service;
 use serde::Serialize;
 
-use super::present::{Present, is_of, stack_of};
+use super::present::{Present, is_of, name_of, stack_of, unknown};
+use super::queue;
 use crate::commands::service::{TaskList, in_order, ls};
 use crate::filter::{Key, keep};
 use crate::invocation::Invocation;
@@ -62,15 +64,21 @@ struct StackView {
 const KEYS: &[Key<StackView>] = &[("name", |row, name| row.name.starts_with(name))];
 
 pub async fn ls(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let services = invocation.client()?.all_services(args.show.stale).await?;
+    let mut client = invocation.client()?;
+    let services = client.all_services(args.show.stale).await?;
+    let mut queue = client.queued_changes(args.show.stale).await?;
+    queue.retain(|queued| queued.failure.is_empty() && !queued.stack.is_empty());
+    let existing = services.iter().filter_map(|service| {
+        let is_queued = queue.iter().any(|queued| queued.service == name_of(service));
+        Some((stack_of(service)?, is_complete(service) && !is_queued))
+    });
+    let coming = queue.iter().filter(|queued| queued.creates).map(|queued| (&*queued.stack, false));
     let mut stacks: BTreeMap<&str, StackView> = BTreeMap::new();
-    for service in &services {
-        let Some(name) = stack_of(service) else { continue };
-        let stack = stacks.entry(name);
+    for (name, is_running) in existing.chain(coming) {
         let empty = || StackView { name: name.to_owned(), services: 0, running: 0 };
-        let stack = stack.or_insert_with(empty);
+        let stack = stacks.entry(name).or_insert_with(empty);
         stack.services += 1;
-        stack.running += usize::from(is_complete(service));
+        stack.running += usize::from(is_running);
     }
     let mut rows: Vec<StackView> = stacks.into_values().collect();
     keep(&mut rows, &args.choice.filter, KEYS)?;
@@ -101,17 +109,15 @@ async fn members(
     stale: bool,
     invocation: &mut Invocation,
 ) -> Result<Vec<Service>, Error> {
-    let mut services = invocation.client()?.all_services(stale).await?;
+    let mut client = invocation.client()?;
+    let mut services = client.all_services(stale).await?;
     services.retain(|service| stack_of(service) == Some(stack));
-    match services.is_empty() {
+    let queue = queue::of_stack(&mut client, stack, stale).await?;
+    queue::report(&queue, invocation);
+    match services.is_empty() && queue.is_empty() {
         true => Err(unknown(stack)),
         false => Ok(services),
     }
-}
-
-pub fn unknown(stack: &str) -> Error {
-    Error::refused(format!("this cluster has no stack `{stack}`"))
-        .hint("`clusterctl stack ls` lists them")
 }
 
 pub async fn services(args: &ServicesArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -138,11 +144,31 @@ struct WholeView {
     volumes: Vec<String>,
     secrets: Vec<String>,
     configs: Vec<String>,
+    queued: Vec<QueuedView>,
+}
+
+/// A change that waits for other services, or was given up.
+#[derive(Serialize)]
+struct QueuedView {
+    service: String,
+    waits_for: Vec<String>,
+    failure: Option<String>,
+}
+
+impl From<&QueuedChange> for QueuedView {
+    fn from(queued: &QueuedChange) -> Self {
+        Self {
+            service: queued.service.clone(),
+            waits_for: queued.waits_for.iter().map(|other| other.service.clone()).collect(),
+            failure: Some(queued.failure.clone()).filter(|failure| !failure.is_empty()),
+        }
+    }
 }
 
 pub async fn inspect(args: &InspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let present = Present::read(&mut invocation.client()?, args.stale).await?;
-    let stack = args.stack.as_str();
+    let (mut client, stack) = (invocation.client()?, args.stack.as_str());
+    let present = Present::read(&mut client, args.stale).await?;
+    let queue = queue::of_stack(&mut client, stack, args.stale).await?;
     let services: Vec<&Service> = present.of_stack(stack).collect();
     let networks =
         present.networks.iter().filter(|one| is_of(stack, &one.labels)).map(|one| one.name.clone());
@@ -164,14 +190,16 @@ pub async fn inspect(args: &InspectArgs, invocation: &mut Invocation) -> Result<
         secrets: files(&present.secrets),
         configs: files(&present.configs),
         services: services.into_iter().cloned().map(ServiceView::from).collect(),
+        queued: queue.iter().map(QueuedView::from).collect(),
     };
     if view.services.is_empty() && view.networks.is_empty() {
         return Err(unknown(stack));
     }
-    let printer = &mut invocation.printer;
     if args.output == Format::Json {
-        return printer.json(&view);
+        return invocation.printer.json(&view);
     }
+    queue::report(&queue, invocation);
+    let printer = &mut invocation.printer;
     let service = |row: &ServiceView| {
         let ports = ls::ports(&row.ports);
         format!("{} ({}/{}) {} {ports}", row.name, row.running, row.desired, row.image)

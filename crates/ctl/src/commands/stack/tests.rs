@@ -2,6 +2,7 @@
 
 mod again;
 mod anew;
+mod queued;
 
 use std::fs;
 
@@ -121,7 +122,7 @@ fn roles_are_those_of_machines() {
     };
     let manager = || node("manager", "10.0.0.1:7100");
     let two = vec![manager(), node("worker", "10.0.0.1"), node("worker", "10.0.0.2")];
-    assert_eq!(constraints(two).0, ["node.ip in (10.0.0.1)"]);
+    assert_eq!(constraints(two).0, ["node.role==manager"]);
     let (none, said) = constraints(vec![manager(), node("worker", "10.0.0.2")]);
     assert!(none.is_empty() && said.contains("`node.role` is left out"), "{said}");
 }

@@ -1,10 +1,11 @@
 //! Services: creating, changing, removing and reading them.
 
 pub mod needs;
+mod roles;
 
 use std::sync::Arc;
 
-use cluster_model::command::ServiceChange;
+use cluster_model::command::{NewContent, ServiceChange};
 use cluster_model::spec::{ContainerSpec, PortSpec, Protocol};
 use cluster_model::{
     Command, Reply, Service, ServiceId, ServiceSpec, State, Steer, TaskId, validate,
@@ -12,6 +13,7 @@ use cluster_model::{
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::cron;
+use cluster_wire::queue::dependencies_from_pb;
 use cluster_wire::{Code, Failure, object, spec};
 
 use super::page::{page, page_limit};
@@ -22,16 +24,22 @@ use crate::lookup;
 
 pub async fn create_service(
     context: &Context,
-    request: pb::CreateServiceRequest,
+    mut request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceResponse, Failure> {
+    let after = dependencies_from_pb(std::mem::take(&mut request.after))?;
     let keep_tag = request.keep_tag;
     let volumes = needs::volumes_of(request.spec.as_ref())?;
     let (id, mut command) = create_command(context, request)?;
     let mut warnings = Vec::new();
-    if let Some(spec) = spec_of_new(&mut command).filter(|_| !keep_tag) {
+    if let Some(spec) = spec_of(&mut command).filter(|_| !keep_tag) {
         warnings.extend(images::pin(context, Arc::make_mut(spec)).await);
     }
-    let (index, _) = needs::propose(context, command, volumes, Vec::new()).await?;
+    if !after.is_empty() {
+        let version = needs::queue(context, &command, volumes, after).await?;
+        let (id, ports) = (id.to_string(), Vec::new());
+        return Ok(pb::CreateServiceResponse { id, version, ports, warnings });
+    }
+    let (index, _) = propose(context, command, volumes, Vec::new()).await?;
     let view = context.raft.view();
     warnings.extend(needs::order_warning(&view.state, id));
     let service = view.state.service(id);
@@ -54,7 +62,9 @@ pub fn create_command(
     context: &Context,
     request: pb::CreateServiceRequest,
 ) -> Result<(ServiceId, Command), Failure> {
-    let spec = Arc::new(decode(request.spec)?);
+    let mut spec = decode(request.spec)?;
+    roles::resolve(&context.raft.view().state, None, &mut spec);
+    let spec = Arc::new(spec);
     validate::admission(None, &spec)?;
     refuse_ports_of_workers(&context.raft.view().state, &[], &spec.ports)?;
     let (id, at_ms) = (ServiceId(mint()), write_time_ms(context, &spec));
@@ -79,13 +89,22 @@ pub async fn update_service(
     let (look_up, keep_tag) = (request.look_up_tag, request.keep_tag);
     let volumes = needs::volumes_of(request.spec.as_ref())?;
     let contents = secrets::contents(std::mem::take(&mut request.file_data))?;
+    let after = dependencies_from_pb(std::mem::take(&mut request.after))?;
+    if !after.is_empty() && !contents.is_empty() {
+        let message = "field `file_data`: cannot be queued; store the files first, with UpdateFile";
+        return Err(Failure::new(Code::InvalidField, message));
+    }
     let (id, mut command) = update_command(context, request)?;
     let mut warnings = Vec::new();
     if let Command::UpdateService { spec, .. } = &mut command {
         let spec = Arc::make_mut(spec);
         warnings.extend(images::pin_again(context, id, spec, look_up, keep_tag).await);
     }
-    let (index, reply) = needs::propose(context, command, volumes, contents).await?;
+    if !after.is_empty() {
+        let version = needs::queue(context, &command, volumes, after).await?;
+        return Ok(pb::UpdateServiceResponse { version, warnings });
+    }
+    let (index, reply) = propose(context, command, volumes, contents).await?;
     warnings.extend(needs::order_warning(&context.raft.view().state, id));
     tracing::info!(service_id = %id, index, "service updated");
     let version = match reply {
@@ -116,6 +135,7 @@ pub fn update_command(
         keep_unseen(&mut spec.task.host_ports, &before.task.host_ports);
     }
     check(&mut spec)?;
+    roles::resolve(&view.state, before, &mut spec);
     validate::admission(before, &spec)?;
     let ports = before.map_or(&[][..], |before| &before.ports);
     refuse_ports_of_workers(&view.state, ports, &spec.ports)?;
@@ -270,9 +290,28 @@ fn shown(
     shown
 }
 
-fn spec_of_new(command: &mut Command) -> Option<&mut Arc<ServiceSpec>> {
+/// Proposes a service, in a form that all managers understand.
+async fn propose(
+    context: &Context,
+    mut command: Command,
+    volumes: needs::VolumeSpecs,
+    contents: Vec<NewContent>,
+) -> Result<(u64, Reply), Failure> {
+    let proposed =
+        needs::propose(context, command.clone(), volumes.clone(), contents.clone()).await;
+    let is_too_new = proposed.as_ref().is_err_and(|failure| failure.code == Code::NotUnderstood);
+    let replace =
+        |spec| roles::replace_by_addresses(&context.raft.view().state, Arc::make_mut(spec));
+    if is_too_new && spec_of(&mut command).is_some_and(replace) {
+        return needs::propose(context, command, volumes, contents).await;
+    }
+    proposed
+}
+
+fn spec_of(command: &mut Command) -> Option<&mut Arc<ServiceSpec>> {
     match command {
         Command::CreateService { spec, .. }
+        | Command::UpdateService { spec, .. }
         | Command::WriteService { service: ServiceChange::Replace { spec, .. }, .. } => Some(spec),
         _ => None,
     }

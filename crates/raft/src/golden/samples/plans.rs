@@ -26,6 +26,8 @@ pub(super) fn change_name(change: &Change) -> &'static str {
         Change::BindVolumes { .. } => "bind-volumes",
         Change::SetBackLaunches { .. } => "set-back-launches",
         Change::MovePart { .. } => "move-part",
+        Change::MakeQueued { .. } => "make-queued",
+        Change::GiveUpQueued { .. } => "give-up-queued",
     }
 }
 

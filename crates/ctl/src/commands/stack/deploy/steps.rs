@@ -1,23 +1,32 @@
-//! The services of a stack, one after the other.
+//! The services of a stack, in the order of their dependencies.
 //!
-//! *Flow.* Each waits for those that it depends on. What is as it should be is not touched.
-//! *On failure* of a service, those that depend on it stay as they were, and the others go on. Whatever else ends a
-//! wait, such as Ctrl-C, a terminal that closes or managers that are gone, ends the deploy: nothing more is begun.
+//! *Flow.* All are sent at once; those that must wait for others are queued, and the managers make these changes in
+//! order. The rest only shows how that goes. What is as it should be is not touched.
+//! *On failure* of a service, those that depend on it stay as they were, and the others go on. Ctrl-C, a terminal that
+//! closes or a lost connection end only the wait. Managers before 0.3.0 have no queue: with them the deploy waits here
+//! before each service, and nothing more is begun once it has ended.
 //! *Beside* another deploy of the stack the later one wins, and the earlier one ends.
 
+mod follow;
 mod wait;
 mod write;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error};
 use cluster_compose::stack::{Stack, StackService, Until};
+use futures::FutureExt as _;
+use tokio::signal::unix::SignalKind;
 
+use self::wait::interrupted;
+use self::write::{Written, is_unknown};
 use super::Args;
 use super::left::Left;
+use super::order::{self, Unfinished};
 use crate::commands::service::converge::Goal;
 use crate::commands::stack::present::Present;
+use crate::commands::stack::queue::untouched;
 use crate::invocation::Invocation;
 use crate::signals::Signals;
 
@@ -37,6 +46,14 @@ pub struct Deploy<'a> {
     checked: BTreeMap<String, Duration>,
     /// Those that were left as they were, since what they need failed.
     held: BTreeSet<String>,
+    /// What later services may have to wait for.
+    unfinished: BTreeMap<String, Unfinished>,
+    /// Changes that are with the managers, and not known to be made.
+    queued: BTreeMap<String, Written>,
+    /// Those among the held ones that have not failed, but took longer than the user wanted to wait.
+    slow: BTreeSet<String>,
+    /// A signal that came while services were sent.
+    signal: Option<SignalKind>,
     left: Left,
     failure: Option<Error>,
 }
@@ -61,36 +78,93 @@ impl<'a> Deploy<'a> {
             awaited: BTreeMap::new(),
             checked: BTreeMap::new(),
             held: BTreeSet::new(),
+            unfinished: BTreeMap::new(),
+            queued: BTreeMap::new(),
+            slow: BTreeSet::new(),
+            signal: None,
             left: Left::default(),
             failure: None,
         })
     }
 
     pub async fn write_all(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
-        let members = &self.stack.services;
-        for (place, member) in members.iter().enumerate() {
-            let (untouched, error) = match self.meets_dependencies(member, invocation).await {
-                Ok(true) => match Box::pin(self.write(member, invocation)).await {
-                    Ok(()) => continue,
-                    Err(error) => (place + 1, error),
-                },
-                Ok(false) => {
-                    self.hold(member, invocation);
-                    continue;
-                }
-                Err(error) => (place, error),
-            };
-            members.iter().skip(untouched).for_each(|member| self.hold(member, invocation));
-            return Err(self.beside_first(error, invocation));
-        }
-        self.refuse_overtaken().await.map_err(|error| self.beside_first(error, invocation))
+        let mut open: VecDeque<&StackService> = self.stack.services.iter().collect();
+        let Err(error) = self.write_each(&mut open, invocation).await else { return Ok(()) };
+        let is_queued = |member: &&StackService| {
+            self.queued.contains_key(&member.key) && !self.held.contains(&member.key)
+        };
+        let queued: Vec<_> = self.stack.services.iter().filter(is_queued).collect();
+        queued.into_iter().chain(open).for_each(|member| self.hold(member, invocation));
+        Err(self.beside_first(error, invocation))
     }
 
+    /// Takes each service out of `open` before it is sent.
+    async fn write_each(
+        &mut self,
+        open: &mut VecDeque<&'a StackService>,
+        invocation: &mut Invocation,
+    ) -> Result<(), Error> {
+        self.send(open, invocation).await?;
+        if !(self.args.patience.is_detached() && open.is_empty()) {
+            for member in &self.stack.services {
+                Box::pin(self.follow(member, invocation)).await?;
+            }
+        }
+        while let Some(member) = open.front().copied() {
+            let is_met = self.meets_dependencies(member, invocation).await?;
+            open.pop_front();
+            match is_met {
+                true => Box::pin(self.write(member, &[], invocation)).await?,
+                false => self.hold(member, invocation),
+            }
+        }
+        if self.signal.is_some() { Ok(()) } else { self.refuse_overtaken().await }
+    }
+
+    /// Sends services until one has to wait and the managers cannot queue it. Only a second signal ends this: half a
+    /// stack is not what the user of a terminal that closes wants.
+    async fn send(
+        &mut self,
+        open: &mut VecDeque<&'a StackService>,
+        invocation: &mut Invocation,
+    ) -> Result<(), Error> {
+        while let Some(member) = open.front().copied() {
+            if let Some(signal) = self.signals.next().now_or_never() {
+                // Kernel and shell each send a hang-up for one terminal.
+                if self.signal.replace(signal).is_some() && signal != SignalKind::hangup() {
+                    return Err(interrupted(signal, "interrupted", &self.stack.name));
+                }
+                invocation
+                    .printer
+                    .say("sending the remaining services first; interrupt again to stop");
+            }
+            let after = order::dependencies(member, self.stack, &self.present, &self.unfinished);
+            if !after.is_empty() && !self.client.queues_changes() {
+                break;
+            }
+            open.pop_front();
+            match Box::pin(self.write(member, &after, invocation)).await {
+                Err(error) if is_unknown(&error) && !after.is_empty() => {
+                    open.push_front(member);
+                    break;
+                }
+                written => written?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The deploy does no more for this service.
     fn hold(&mut self, member: &StackService, invocation: &mut Invocation) {
         let name = &member.spec.name;
-        let is_there = self.present.service(name).is_some();
-        let left = if is_there { "left as it was" } else { "not created" };
-        invocation.printer.say(&format!("service {name} is {left}"));
+        let line = match self.queued.contains_key(&member.key) {
+            true => format!(
+                "service {name} stays queued; `clusterctl stack cancel {}` withdraws it",
+                self.stack.name
+            ),
+            false => untouched(name, self.present.service(name).is_some()),
+        };
+        invocation.printer.say(&line);
         self.held.insert(member.key.clone());
     }
 

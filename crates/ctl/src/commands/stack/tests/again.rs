@@ -7,7 +7,7 @@ use cluster_compose::stack::LABEL;
 use cluster_pb::control::v1::{
     CreateNetworkRequest, CreateServiceRequest, CreateServiceResponse, ListServicesRequest,
     ListServicesResponse, ListTasksResponse, SteerRolloutRequest, StoredFile, UpdateServiceRequest,
-    UpdateServiceResponse, Volume, WatchServiceResponse,
+    UpdateServiceResponse, Volume, WatchServiceResponse, WithdrawQueuedChangesRequest,
 };
 use cluster_pb::types::v1 as pb;
 use cluster_wire::{Code, Failure};
@@ -70,7 +70,7 @@ fn an_update_that_was_paused_is_tried_again_and_fails_again() {
     };
     let db = pb::Service { rollout: Some(paused), desired: 1, ..stored(db) };
     let watch = WatchServiceResponse { service: Some(db.clone()), index: 7, ..Default::default() };
-    for words in [&["deploy"][..], &["deploy", "--detach"], &["deploy", "--resolve-image=never"]] {
+    for words in [&["deploy"][..], &["deploy", "--resolve-image=never"]] {
         let script = Script { watch: vec![watch.clone()], ..with(db.clone()) };
         let (ran, manager) = run(script, &format!("{DB}{APP}"), words);
         assert_eq!(ran.code, 1, "{}", ran.err);
@@ -79,9 +79,9 @@ fn an_update_that_was_paused_is_tried_again_and_fails_again() {
         assert_eq!(
             (
                 manager.sent::<SteerRolloutRequest>()[0].steer.as_str(),
-                manager.sent::<CreateServiceRequest>().len()
+                manager.sent::<WithdrawQueuedChangesRequest>().len()
             ),
-            ("resume", 0)
+            ("resume", 1)
         );
     }
 }

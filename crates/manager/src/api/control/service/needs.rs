@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use cluster_model::command::{NewContent, NewVolume, ServiceChange};
+use cluster_model::queue::Dependency;
 use cluster_model::spec::Order;
 use cluster_model::volume::{Per, VolumeSpec};
 use cluster_model::{Command, Reply, ServiceId, ServiceSpec, State};
@@ -56,6 +57,38 @@ pub async fn propose(
     }
 }
 
+/// Queues a service together with the volumes that it needs; returns the version of the queued change.
+pub async fn queue(
+    context: &Context,
+    command: &Command,
+    wanted: VolumeSpecs,
+    after: Vec<Dependency>,
+) -> Result<u64, Failure> {
+    let no_service = || Failure::new(Code::Internal, "only changes of services are queued");
+    let (change, at_ms) = change_of(command).ok_or_else(no_service)?;
+    context.raft.look(|view| refuse_mismatch(&view.state, &wanted))?;
+    let (id, volumes) = (change.id(), new_volumes(change.spec(), wanted));
+    let (index, _) =
+        context.propose(Command::QueueChange { change, volumes, after, at_ms }).await?;
+    tracing::info!(service_id = %id, index, "change of a service queued");
+    Ok(index)
+}
+
+/// What a command does to a service, and when.
+fn change_of(command: &Command) -> Option<(ServiceChange, u64)> {
+    match command {
+        Command::CreateService { id, spec, at_ms } => {
+            Some((ServiceChange::Create { id: *id, spec: spec.clone() }, *at_ms))
+        }
+        Command::UpdateService { id, version, spec, at_ms, give_up } => {
+            let (id, version, spec) = (*id, *version, spec.clone());
+            Some((ServiceChange::Update { id, version, spec, give_up: give_up.clone() }, *at_ms))
+        }
+        Command::WriteService { service, at_ms, .. } => Some((service.clone(), *at_ms)),
+        _ => None,
+    }
+}
+
 /// The command that writes a service together with its volumes and contents, if it has any.
 pub fn with_needs(
     state: &State,
@@ -63,20 +96,8 @@ pub fn with_needs(
     wanted: VolumeSpecs,
     contents: Vec<NewContent>,
 ) -> Option<Command> {
-    let (service, at_ms) = match command {
-        Command::CreateService { id, spec, at_ms } => {
-            (ServiceChange::Create { id: *id, spec: spec.clone() }, *at_ms)
-        }
-        Command::UpdateService { id, version, spec, at_ms, give_up } => {
-            let (id, version, spec) = (*id, *version, spec.clone());
-            (ServiceChange::Update { id, version, spec, give_up: give_up.clone() }, *at_ms)
-        }
-        Command::WriteService { service, at_ms, .. } => (service.clone(), *at_ms),
-        _ => return None,
-    };
-    let (ServiceChange::Create { spec, .. }
-    | ServiceChange::Update { spec, .. }
-    | ServiceChange::Replace { spec, .. }) = &service;
+    let (service, at_ms) = change_of(command)?;
+    let spec = service.spec();
     let is_asked = !wanted.is_empty() || !contents.is_empty();
     if !is_asked && (!spec.task.uses_volumes() || state.suits_older_workers(&spec.task)) {
         return None;

@@ -7,7 +7,9 @@ use tokio::signal::unix::SignalKind;
 
 use super::Deploy;
 use crate::commands::service::converge::{self, End, last_lines};
+use crate::commands::stack::deploy::order::condition;
 use crate::commands::stack::outcome::unhealthy;
+use crate::commands::stack::queue::reached;
 use crate::invocation::Invocation;
 
 impl Deploy<'_> {
@@ -20,6 +22,9 @@ impl Deploy<'_> {
         let mut needed = member.after.iter().filter(|dependency| dependency.is_required);
         if needed.any(|dependency| self.held.contains(&dependency.on)) {
             return Ok(false);
+        }
+        if let Some(signal) = self.asked_to_end() {
+            return Err(interrupted(signal, "interrupted", &self.stack.name));
         }
         let mut has_waited = false;
         for dependency in &member.after {
@@ -43,6 +48,9 @@ impl Deploy<'_> {
                 continue;
             }
             self.held.insert(dependency.on.clone());
+            if error.exit == Exit::TimedOut {
+                self.slow.insert(dependency.on.clone());
+            }
             // Others go on, and the first failure is the deploy's.
             self.failure.get_or_insert(error);
             return Ok(false);
@@ -64,11 +72,7 @@ impl Deploy<'_> {
         invocation: &mut Invocation,
     ) -> Result<Option<Error>, Error> {
         let Some((goal, _)) = self.changed.get(&dependency.on) else { return Ok(None) };
-        let until = match dependency.until {
-            Until::Started => "has started",
-            Until::Healthy => "is healthy",
-            Until::Completed => "has completed",
-        };
+        let until = reached(condition(dependency.until));
         let waits = format!("service {} waits until {} {until}", member.spec.name, goal.name);
         invocation.printer.say(&waits);
         let only_started = dependency.until == Until::Started;
@@ -99,23 +103,26 @@ impl Deploy<'_> {
 
     /// A signal that came while a manager was asked, and nobody listened.
     fn asked_to_end(&mut self) -> Option<SignalKind> {
-        self.signals.next().now_or_never()
+        self.signal.take().or_else(|| self.signals.next().now_or_never())
     }
 
     /// Waits for the rest. Jobs that nobody waited for may take as long as they like.
     pub async fn finish(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let stack = self.stack;
         let see = format!("see `clusterctl stack ps {}`", stack.name);
+        let is_detached = self.args.patience.is_detached();
+        let signal = if is_detached { None } else { self.asked_to_end() };
         let is_open = |member: &&StackService| {
             self.changed.contains_key(&member.key) && !self.held.contains(&member.key)
         };
         let open: Vec<&StackService> = stack.services.iter().filter(is_open).collect();
-        let is_detached = self.args.patience.is_detached();
-        let signal = if is_detached { None } else { self.asked_to_end() };
         if is_detached || signal.is_some() {
             let goals = open.iter().filter_map(|member| self.changed.get(&member.key));
             goals.for_each(|(goal, _)| goal.warn(&mut invocation.printer, None));
-            let names = open.iter().map(|member| member.spec.name.as_str());
+            let is_unfinished =
+                |member: &&StackService| is_open(member) || self.queued.contains_key(&member.key);
+            let names =
+                stack.services.iter().filter(is_unfinished).map(|member| member.spec.name.as_str());
             let names = names.collect::<Vec<_>>().join(", ");
             if !names.is_empty() && !self.args.patience.is_quiet() {
                 invocation.printer.say(&format!("not waited for {names}; {see}"));
@@ -174,9 +181,8 @@ impl Deploy<'_> {
     }
 }
 
-fn interrupted(signal: SignalKind, message: &str, stack: &str) -> Error {
+pub(super) fn interrupted(signal: SignalKind, message: &str, stack: &str) -> Error {
     let error = Error::interrupted(signal.as_raw_value());
-    Error { message: message.to_owned(), ..error }.hint(format!(
-        "what was begun goes on, see `clusterctl stack ps {stack}`; the next deploy does the rest"
-    ))
+    Error { message: message.to_owned(), ..error }
+        .hint(format!("what was begun or queued goes on, see `clusterctl stack ps {stack}`"))
 }

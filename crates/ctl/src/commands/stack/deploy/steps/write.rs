@@ -17,9 +17,11 @@ use crate::commands::service::converge::{self, Goal};
 use crate::commands::service::registry::{RegistryArgs, warn};
 use crate::commands::stack::compare::wanted;
 use crate::commands::stack::deploy::left::overtaken;
+use crate::commands::stack::deploy::order::Unfinished;
 use crate::commands::stack::fixed::is_made_anew;
 use crate::commands::stack::outcome::{has_ended, has_failed, is_paused, is_well, time_of_check};
 use crate::commands::stack::present::{Present, name_of, stack_of};
+use crate::commands::stack::queue::until;
 use crate::docker_config;
 use crate::invocation::Invocation;
 
@@ -29,17 +31,31 @@ const CONFLICTS_MAX: u32 = 5;
 const AWAY_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// A change that the managers have accepted.
+pub(super) struct Written {
+    pub id: String,
+    /// Of the service, or of its queued change.
+    pub version: u64,
+    spec: pb::ServiceSpec,
+    /// The service that is updated; none if it is created.
+    before: Option<pb::Service>,
+    warnings: Vec<String>,
+}
+
 impl Deploy<'_> {
-    /// Writes the service as the file has it, also if somebody else changes it at this moment.
+    /// Writes the service as the file has it, also if somebody else changes it at this moment. With dependencies it is
+    /// queued.
     pub(super) async fn write(
         &mut self,
         member: &StackService,
+        after: &[control::Dependency],
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         let mut existing = self.present.service(&member.spec.name).cloned();
         for _ in 0..CONFLICTS_MAX {
             let before = existing.as_ref().map(|service| service.id.clone());
-            let error = match self.write_beside(member, existing, invocation).await {
+            let error = match Box::pin(self.write_beside(member, existing, after, invocation)).await
+            {
                 Err(error) if is_conflict(&error) => error,
                 done => return done,
             };
@@ -80,9 +96,9 @@ impl Deploy<'_> {
         &mut self,
         member: &StackService,
         existing: Option<pb::Service>,
+        after: &[control::Dependency],
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let name = &member.spec.name;
         let mut spec = self.wanted(member, existing.as_ref());
         // A job that failed runs again: what needs it must not go on without.
         if member.is_job() && existing.as_ref().is_some_and(has_failed) {
@@ -96,10 +112,11 @@ impl Deploy<'_> {
             (None, Some(of_file), Resolve::Always) => of_file,
             (None, _, asked) => asked,
         };
-        let looks_up = resolve == Resolve::Always;
         // What is over runs again for what a tag now leads to only where it is a job.
         let is_over = existing.as_ref().is_some_and(has_ended);
-        if let Some(service) = existing.as_ref().filter(|_| is_same && (!looks_up || is_over)) {
+        let is_kept = is_same && (resolve != Resolve::Always || is_over);
+        // What does not change is queued all the same: those after it wait for what it waits for.
+        if let Some(service) = existing.as_ref().filter(|_| is_kept && after.is_empty()) {
             return self.leave(member, service, service.version, Vec::new(), invocation).await;
         }
         let registry = RegistryArgs {
@@ -114,48 +131,82 @@ impl Deploy<'_> {
             message: format!("{}: services.{}: {error}", member.place, member.key),
             ..error
         };
-        let keep_tag = registry.no_resolve_image;
-        let begun = Instant::now();
+        let (keep_tag, after) = (registry.no_resolve_image, after.to_vec());
+        let (is_queued, until) = (!after.is_empty(), until(&after));
         // An update would take the new task's end for a failure. There is nothing that could be interrupted.
         let is_replaced =
-            |service: &pb::Service| has_ended(service) || is_made_anew(service, &spec);
-        let existing = existing.as_ref();
-        let Some(service) = existing.filter(|service| !is_replaced(service)) else {
-            let wanted = Some(spec.clone());
-            let request = control::CreateServiceRequest { spec: wanted, keep_tag, replaces: None };
-            let created = match existing {
-                Some(old) => self.replace(old, request).await,
-                None => self.client.create_service(request).await,
-            };
-            let created = created.map_err(explain)?;
-            self.left.note(name, &created.id, 1);
+            |service: &pb::Service| !is_kept && (is_over || is_made_anew(service, &spec));
+        let mut written = match existing {
+            Some(service) if !is_replaced(&service) => {
+                let request = control::UpdateServiceRequest {
+                    id: service.id.clone(),
+                    version: service.version,
+                    spec: Some(spec.clone()),
+                    look_up_tag: resolve == Resolve::Always && !is_kept,
+                    keep_tag,
+                    after,
+                    ..Default::default()
+                };
+                let control::UpdateServiceResponse { version, warnings } =
+                    self.client.update_service(request).await.map_err(explain)?;
+                Written { id: service.id.clone(), version, spec, before: Some(service), warnings }
+            }
+            old => {
+                let wanted = Some(spec.clone());
+                let request =
+                    control::CreateServiceRequest { spec: wanted, keep_tag, replaces: None, after };
+                let created = match &old {
+                    Some(old) => self.replace(old, request).await,
+                    None => self.client.create_service(request).await,
+                };
+                let control::CreateServiceResponse { id, version, warnings, .. } =
+                    created.map_err(explain)?;
+                Written { id, version, spec, before: None, warnings }
+            }
+        };
+        if !is_queued {
+            return self.confirm(member, written, invocation).await;
+        }
+        invocation.printer.say(&format!("service {} is queued{until}", member.spec.name));
+        if self.args.patience.is_detached() {
+            warn(invocation, &std::mem::take(&mut written.warnings));
+        }
+        self.unfinished
+            .insert(member.key.clone(), Unfinished { version: written.version, is_queued });
+        self.queued.insert(member.key.clone(), written);
+        Ok(())
+    }
+
+    /// Reports a change that was made, and notes what to wait for.
+    pub(super) async fn confirm(
+        &mut self,
+        member: &StackService,
+        written: Written,
+        invocation: &mut Invocation,
+    ) -> Result<(), Error> {
+        let Written { id, version, spec, before, warnings } = written;
+        let name = &member.spec.name;
+        let Some(before) = before else {
+            self.left.note(name, &id, 1);
             invocation.printer.say(&format!("service {name} is created"));
-            let goal = Goal::created(created.id, &spec, created.version);
-            self.await_later(member, goal.with_warnings(created.warnings), begun);
+            let goal = Goal::created(id, &spec, version);
+            self.await_later(member, goal.with_warnings(warnings), version);
             return Ok(());
         };
-        let request = control::UpdateServiceRequest {
-            id: service.id.clone(),
-            version: service.version,
-            spec: Some(spec),
-            look_up_tag: looks_up,
-            keep_tag,
-            ..Default::default()
-        };
-        let updated = self.client.update_service(request).await.map_err(explain)?;
-        let revision = converge::read(&mut self.client, &service.id).await?.revision;
-        self.left.note(name, &service.id, revision);
+        let now = converge::read(&mut self.client, &id).await?;
+        self.left.note(name, &id, now.revision);
+        let is_same = before.spec.as_ref().is_some_and(|before| check::is_same(before, &spec));
         // Only the tag was looked up again, and does not lead to something new.
-        if is_same && revision == service.revision {
-            let (version, warnings) = (updated.version, updated.warnings);
-            return self.leave(member, service, version, warnings, invocation).await;
+        if is_same && (now.revision, last_move(&now)) == (before.revision, last_move(&before)) {
+            let now = pb::Service { version: before.version, ..now };
+            return self.leave(member, &now, version, warnings, invocation).await;
         }
         invocation.printer.say(&format!("service {name} is updated"));
-        let goal = match revision == service.revision && is_paused(service) {
-            true => self.resume(service, updated.version).await?,
-            false => Goal::changed(service, updated.version).whoever_paused(),
+        let goal = match now.revision == before.revision && is_paused(&before) {
+            true => self.resume(&before, version).await?,
+            false => Goal::changed(&before, version).whoever_paused(),
         };
-        self.await_later(member, goal.with_warnings(updated.warnings), begun);
+        self.await_later(member, goal.with_warnings(warnings), version);
         Ok(())
     }
 
@@ -168,7 +219,9 @@ impl Deploy<'_> {
         let replaces = control::ReplacedService { id: old.id.clone(), version: old.version };
         let at_once = control::CreateServiceRequest { replaces: Some(replaces), ..request.clone() };
         match self.create_in_place(at_once).await {
-            Err(error) if is_unknown(&error) => self.replace_in_two_steps(old, request).await,
+            Err(error) if is_unknown(&error) && request.after.is_empty() => {
+                self.replace_in_two_steps(old, request).await
+            }
             done => done,
         }
     }
@@ -232,10 +285,12 @@ impl Deploy<'_> {
         }
     }
 
-    fn await_later(&mut self, member: &StackService, goal: Goal, since: Instant) {
+    /// `version`: of this deploy's write, or 0.
+    fn await_later(&mut self, member: &StackService, goal: Goal, version: u64) {
+        self.unfinished.insert(member.key.clone(), Unfinished { version, is_queued: false });
         self.checked.insert(member.key.clone(), time_of_check(&member.spec));
         let goal = if member.may_end() { goal.that_may_end() } else { goal };
-        self.changed.insert(member.key.clone(), (goal, since));
+        self.changed.insert(member.key.clone(), (goal, Instant::now()));
     }
 
     /// There is nothing to change. What does not run yet, perhaps since an earlier deploy, is waited for all the same.
@@ -265,7 +320,8 @@ impl Deploy<'_> {
             }
         };
         invocation.printer.say(&format!("service {name} is as in the file, but {what}"));
-        self.await_later(member, goal.with_warnings(warnings), Instant::now());
+        let written = if version > service.version { version } else { 0 };
+        self.await_later(member, goal.with_warnings(warnings), written);
         Ok(())
     }
 
@@ -301,8 +357,13 @@ impl Deploy<'_> {
 }
 
 /// A manager, or one of the others, is of a release that does not know what was asked.
-fn is_unknown(error: &Error) -> bool {
+pub(super) fn is_unknown(error: &Error) -> bool {
     matches!(error.code, Some(Code::OlderManager | Code::NotUnderstood))
+}
+
+/// A service that was updated and rolled back has its old revision, but another rollout.
+fn last_move(service: &pb::Service) -> Option<(u32, u32)> {
+    service.rollout.as_ref().map(|rollout| (rollout.from, rollout.to))
 }
 
 /// The service is not what it was when it was read.

@@ -1,0 +1,39 @@
+//! Changes of services that wait for other services. They are queued by `service`, and made by the planner.
+
+use cluster_model::{Command, Reply};
+use cluster_pb::control::v1 as pb;
+use cluster_planner::queue::pending;
+use cluster_wire::Failure;
+use cluster_wire::queue::queued_change;
+
+use crate::context::Context;
+
+pub async fn list_queued_changes(
+    context: &Context,
+    request: pb::ListQueuedChangesRequest,
+) -> Result<pb::ListQueuedChangesResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let state = &view.state;
+    let changes = state.queue().map(|queued| queued_change(queued, pending(state, queued)));
+    Ok(pb::ListQueuedChangesResponse { changes: changes.collect(), index: view.applied_index })
+}
+
+pub async fn withdraw_queued_changes(
+    context: &Context,
+    request: pb::WithdrawQueuedChangesRequest,
+) -> Result<pb::WithdrawQueuedChangesResponse, Failure> {
+    // Only what is queued enters the log, which bounds the command by the queue.
+    let state = context.read(false).await?.state;
+    let is_queued = |(name, _): &(String, u64)| state.queued(name).is_some();
+    let changes: Vec<_> = request.changes.into_iter().filter(is_queued).collect();
+    drop(state);
+    if changes.is_empty() {
+        return Ok(pb::WithdrawQueuedChangesResponse { withdrawn: 0 });
+    }
+    let withdrawn = match context.propose(Command::WithdrawChanges { changes }).await? {
+        (_, Reply::Counted { taken, .. }) => taken,
+        _ => 0,
+    };
+    tracing::info!(count = withdrawn, "queued changes withdrawn");
+    Ok(pb::WithdrawQueuedChangesResponse { withdrawn })
+}

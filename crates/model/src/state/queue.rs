@@ -1,0 +1,31 @@
+//! Queued changes in the state.
+
+use std::sync::Arc;
+
+use super::State;
+use crate::queue::QueuedChange;
+
+impl State {
+    /// In the order of their services' names, also those that were given up.
+    pub fn queue(&self) -> impl Iterator<Item = &QueuedChange> {
+        self.sixth().into_iter().flat_map(|sixth| sixth.queue.values()).map(Arc::as_ref)
+    }
+
+    pub fn queued(&self, service: &str) -> Option<&QueuedChange> {
+        self.sixth()?.queue.get(service).map(Arc::as_ref)
+    }
+
+    /// Whether the queue is the same in another view.
+    pub fn has_queue_of(&self, other: &State) -> bool {
+        let mark = |queued: &QueuedChange| (queued.version, queued.is_waiting());
+        self.queue().map(mark).eq(other.queue().map(mark))
+    }
+
+    pub(crate) fn put_queued(&mut self, queued: QueuedChange) {
+        self.edit_sixth(|sixth| sixth.queue.insert(queued.name().to_owned(), Arc::new(queued)));
+    }
+
+    pub(crate) fn remove_queued(&mut self, service: &str) {
+        self.edit_sixth(|sixth| sixth.queue.remove(service));
+    }
+}

@@ -1,0 +1,24 @@
+//! Which workers share their machine with a manager. It follows from the addresses of both, and is not stored.
+
+use std::sync::Arc;
+
+use super::State;
+use crate::node::Node;
+
+impl State {
+    /// Whether a manager has the address of this worker.
+    pub(super) fn has_manager_at(&self, node: &Node) -> bool {
+        let mut managers = self.cluster().into_iter().flat_map(|cluster| cluster.managers.values());
+        managers.any(|manager| manager.is_at(&node.description.address))
+    }
+
+    /// After managers came, went or moved.
+    pub(crate) fn derive_roles(&mut self) {
+        let is_stale = |node: &&Node| node.is_beside_manager != self.has_manager_at(node);
+        let stale: Vec<Node> = self.nodes().filter(is_stale).cloned().collect();
+        for mut node in stale {
+            node.is_beside_manager = !node.is_beside_manager;
+            self.tables.nodes.insert(node.id, Arc::new(node));
+        }
+    }
+}
