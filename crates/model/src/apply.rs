@@ -19,14 +19,14 @@ mod volumes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::mutants::{Mutant, is, noise};
+use crate::mutants::{Mutant, clock_skew, is};
 
 use crate::cluster::Cluster;
 use crate::command::{Command, Refusal, Reply, StatusReport};
 use crate::files::StoredFile;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::node::{Node, NodeDescription, NodeSpec, NodeState};
-use crate::seldom::Seldom;
+use crate::sparse::Sparse;
 use crate::spec::Strategy;
 use crate::state::State;
 use crate::task::{Desired, Details, Observed, Task, TaskStatus};
@@ -37,7 +37,7 @@ pub use users::check as check_user;
 
 /// What became of a command. What it changed is found by comparing views, see `State::changes`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub struct ApplyOutcome {
     pub reply: Result<Reply, Refusal>,
 }
 
@@ -48,8 +48,8 @@ struct Step<'a> {
 }
 
 /// Applies one entry of the log.
-pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
-    Outcome { reply: Step { state, index }.command(command) }
+pub fn apply(state: &mut State, index: u64, command: &Command) -> ApplyOutcome {
+    ApplyOutcome { reply: Step { state, index }.command(command) }
 }
 
 impl Step<'_> {
@@ -312,7 +312,7 @@ impl Step<'_> {
         }
     }
 
-    /// A task of the node is an endpoint, or is one as soon as the node is heard. Workers are told of
+    /// A task of the node is an endpoint, or is one as soon as the node is ready. Workers receive
     /// endpoints that changed, all of them: nodes that come and go without any must cost nothing.
     fn is_backend(&self, node: NodeId) -> bool {
         self.state.tasks_of_node_in(node, |service| self.publishes(service)).any(Task::serves)
@@ -331,7 +331,7 @@ impl Step<'_> {
         let before = task.status.state;
         task.status = TaskStatus {
             started_at_ms: task.status.started_at_ms,
-            details: Seldom::new(Details { error: Some(why.into()), ..Details::default() }),
+            details: Sparse::new(Details { error: Some(why.into()), ..Details::default() }),
             ..TaskStatus::new(Observed::Lost, at_ms)
         };
         self.note_data(&task, before);
@@ -368,15 +368,15 @@ impl Step<'_> {
                 Observed::Running => report.at_ms,
                 _ => task.status.started_at_ms,
             };
-            let noise = if is(Mutant::ImpureApply) { noise() } else { 0 };
+            let clock_skew = if is(Mutant::ImpureApply) { clock_skew() } else { 0 };
             task.status = TaskStatus {
                 state: report.state,
-                at_ms: report.at_ms + noise,
+                at_ms: report.at_ms + clock_skew,
                 oom: report.oom,
                 started_at_ms,
                 ready: report.ready && report.state == Observed::Running,
                 readiness: report.readiness,
-                details: Seldom::new(Details {
+                details: Sparse::new(Details {
                     message: report.message.clone(),
                     error: report.error.clone(),
                     exit_code: report.exit_code,

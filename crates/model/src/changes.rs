@@ -33,7 +33,7 @@ pub struct TaskChange {
     pub task: TaskId,
     pub service: ServiceId,
     pub node: Option<NodeId>,
-    /// Its worker may have to be told: more changed than what the worker itself reported.
+    /// Its worker may need a new assignment: more changed than what the worker itself reported.
     pub assignment: bool,
 }
 
@@ -80,7 +80,7 @@ fn task_change(difference: Difference<'_, Task>) -> TaskChange {
     TaskChange { task: task.id, service: task.service, node: task.node, assignment }
 }
 
-/// What a worker is told of a task. What is over for the managers is told as ended.
+/// What a worker receives of a task. A task that is over for the managers is sent as ended.
 fn told(task: &Task) -> (Option<NodeId>, Desired, u64, bool) {
     (task.node, task.desired, task.withdrawn, task.status.state.is_terminal())
 }

@@ -35,7 +35,7 @@ pub struct Cluster {
 /// What managers do by themselves for their own group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upkeep {
-    /// A voter that is not heard for so long is replaced by a spare, milliseconds; 0: never.
+    /// A voter that is unreachable for so long is replaced by a spare, milliseconds; 0: never.
     pub replace_dead_after_ms: u64,
     /// How often every manager writes a snapshot beside its data, milliseconds; 0: never.
     pub snapshot_every_ms: u64,
@@ -95,7 +95,7 @@ impl Secret {
         Self(text)
     }
 
-    /// The text itself; whoever calls this answers for where it goes.
+    /// The text itself; the caller is responsible for where it goes.
     pub fn expose(&self) -> &str {
         &self.0
     }

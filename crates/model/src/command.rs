@@ -1,4 +1,4 @@
-//! Commands: the entries of the Raft log, and what `apply` answers.
+//! Commands: the entries of the Raft log, and what `apply` returns.
 //!
 //! Commands are compact: a plan that fills 10,000 slots of one service names the service once and
 //! spends a few bytes a task. Times are cluster time in milliseconds since 1970, chosen by the
@@ -429,7 +429,7 @@ impl StatusReport {
     }
 }
 
-/// What `apply` answers to an accepted command.
+/// What `apply` returns for an accepted command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     Done,

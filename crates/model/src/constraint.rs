@@ -88,7 +88,7 @@ impl Constraint {
     /// as the kernel does.
     ///
     /// For specs on their way in. [`Constraint::holds`] must not do it: `apply` asks that, and managers of the
-    /// first release answer it by the letter.
+    /// first release compare it literally.
     pub fn in_words_of_nodes(&self) -> Self {
         let mut same = self.clone();
         if self.key != Key::PlatformArch {

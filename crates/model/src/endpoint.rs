@@ -45,7 +45,7 @@ pub fn of_service(state: &State, id: ServiceId) -> Option<ServiceEndpoints> {
 /// Whether new connections may be sent to a task: it is ready, or its service keeps unhealthy tasks and has no better
 /// one.
 pub fn takes_connections(state: &State, task: &Task) -> bool {
-    // Of tasks without an address nobody is told before they are ready.
+    // Tasks without an address are not announced before they are ready.
     let is_known = || task.is_up() && state.addresses_of_task(task).next().is_some();
     task.serves() || is_known() && takes_any(state, task.service)
 }

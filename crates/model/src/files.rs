@@ -52,7 +52,7 @@ impl Content {
         Content(bytes.into())
     }
 
-    /// The bytes themselves; whoever calls this answers for where they go.
+    /// The bytes themselves; the caller is responsible for where they go.
     pub fn expose(&self) -> &[u8] {
         &self.0
     }

@@ -124,7 +124,7 @@ pub fn leaving(task: &Task) -> bool {
     task.desired > Desired::Running
 }
 
-/// Answers the named resources that the task would get, or the first obstacle.
+/// Returns the named resources that the task would get, or the first obstacle.
 pub fn fits(state: &State, node: &Node, seeker: Seeker<'_>) -> Result<Names, Obstacle> {
     if let Some(obstacle) = fixed(state, node, seeker) {
         return Err(obstacle);

@@ -44,7 +44,7 @@ mutants! {
     ForgottenFence = "forgotten-fence";
     /// Workers forget reports once they are sent, not once they are committed.
     ForgottenReport = "forgotten-report";
-    /// A node that was down stays down when it is heard again.
+    /// A node that was down stays down when its heartbeats return.
     NodeStaysDown = "node-stays-down";
     /// Workers let containers run that are no longer assigned.
     KeptOrphans = "kept-orphans";
@@ -79,7 +79,7 @@ mod switch {
 
     thread_local! {
         static PRESENT: Cell<Option<Mutant>> = const { Cell::new(None) };
-        static NOISE: Cell<u64> = const { Cell::new(0) };
+        static CLOCK_SKEW: Cell<u64> = const { Cell::new(0) };
     }
 
     /// This thread behaves so from now on.
@@ -93,9 +93,9 @@ mod switch {
     }
 
     /// Another number each time.
-    pub fn noise() -> u64 {
-        NOISE.set(NOISE.get() + 1);
-        NOISE.get()
+    pub fn clock_skew() -> u64 {
+        CLOCK_SKEW.set(CLOCK_SKEW.get() + 1);
+        CLOCK_SKEW.get()
     }
 }
 
@@ -117,7 +117,7 @@ mod switch {
 
     /// Nothing.
     #[inline(always)]
-    pub const fn noise() -> u64 {
+    pub const fn clock_skew() -> u64 {
         0
     }
 }

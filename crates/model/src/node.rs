@@ -72,7 +72,7 @@ pub enum Availability {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Joined but not yet heard from.
+    /// Joined but has sent no heartbeat yet.
     Unknown,
     Ready,
     /// The lease ended.

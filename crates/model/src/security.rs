@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Secret;
 use crate::id::NodeId;
 
-/// How long certificates live unless told otherwise, seconds: 90 days.
+/// How long certificates live by default, seconds: 90 days.
 pub const CERT_VALIDITY_S: u64 = 90 * 24 * 3600;
 /// Shorter ones would be renewed all the time.
 pub const CERT_VALIDITY_MIN_S: u64 = 10;

@@ -123,7 +123,7 @@ impl Service {
     }
 
     /// The policy that holds for a node which went down at a log index. Users may give its tasks
-    /// up or wait longer at any time; a bound that its worker was never told cannot be relied on.
+    /// up or wait longer at any time; a bound that its worker never received cannot be relied on.
     pub fn disconnect_of(&self, down_index: u64) -> Disconnect {
         let now = self.spec.disconnect;
         let Some((before, _)) = self.disconnect_before.filter(|(_, at)| *at > down_index) else {

@@ -110,7 +110,7 @@ impl ServiceSpec {
         self.labels.get(APPLICATION).map(String::as_str)
     }
 
-    /// Some port is more than a pair of numbers, which is all that the first releases know.
+    /// Some port is more than a pair of numbers, which is all that 0.1.0 knows.
     pub fn has_newer_ports(&self) -> bool {
         !self.ports.iter().chain(&self.task.host_ports).all(|port| port.is_of_first_release())
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::seldom::{Absent, Seldom};
+use crate::sparse::{Absent, Sparse};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Task {
@@ -34,7 +34,7 @@ pub struct Task {
     pub withdrawn: u64,
     /// Written from agents' reports, by the scheduler's explanation and by `lost`.
     pub status: TaskStatus,
-    pub extras: Seldom<Extras>,
+    pub extras: Sparse<Extras>,
 }
 
 /// What few tasks have.
@@ -187,7 +187,7 @@ pub enum Moved {
     Volume,
 }
 
-/// What was last heard of a task.
+/// The last report of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskStatus {
     pub state: Observed,
@@ -201,7 +201,7 @@ pub struct TaskStatus {
     pub ready: bool,
     /// Number of the report that said so; only higher ones change it.
     pub readiness: u64,
-    pub details: Seldom<Details>,
+    pub details: Sparse<Details>,
 }
 
 /// What is said of few states: of those that wait or went wrong.
@@ -228,7 +228,7 @@ impl TaskStatus {
             started_at_ms: 0,
             ready: false,
             readiness: 0,
-            details: Seldom::default(),
+            details: Sparse::default(),
         }
     }
 }

@@ -1,14 +1,14 @@
 //! What workers make of specs: older ones pass over fields that they do not know, or cannot read a spec
 //! that has a newer value. One number says how far a worker is, and what a spec needs.
 //!
-//! The number of a node is kept with the labels that its worker tells of the machine, under a name of ours, so
+//! The number of a node is kept with the labels that its worker reports for the machine, under a name of ours, so
 //! that managers of older releases can read the state.
 
 use crate::node::{Node, NodeDescription};
 use crate::spec::{ContainerOptions, TaskSpec};
 
 /// What workers of this release understand. A release whose specs can say something new raises it, and
-/// tells in [`TaskSpec::needs`] which specs do. 0: the first release; 1: options of containers; 2: no network
+/// tells in [`TaskSpec::needs`] which specs do. 0: 0.1.0; 1: options of containers; 2: no network
 /// or the node's, ports of UDP, secrets and configs; 3: parts of volumes.
 pub const UNDERSTANDS: u32 = 3;
 
@@ -115,7 +115,7 @@ impl NodeDescription {
         self.labels.insert(ENCRYPTION.to_owned(), format!("{by} {public_key}"));
     }
 
-    /// The labels that the worker told.
+    /// The labels that the worker reported.
     pub fn told_labels(&self) -> impl Iterator<Item = (&String, &String)> {
         self.labels
             .iter()

@@ -2,7 +2,7 @@
 //!
 //! A user's certificates carry name and id. They count for as long as both stand here, so that a certificate is
 //! worthless from the moment on in which its user is revoked, however long it would live. Beside them there is one
-//! that nobody owns: the managers keep it in their folders as [`SHARED`], and whoever has the file can use it.
+//! that nobody owns: the managers keep it in their folders as [`SHARED`], and anyone with the file can use it.
 
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::{Service, ServiceId, State, Task};
 
-/// The task does what it is there for, as far as anybody hears.
+/// The task does what it is there for, as far as is known.
 pub(crate) fn is_healthy(state: &State, task: &Task) -> bool {
     task.serves() && task.node.is_some_and(|node| !state.is_down(node))
 }

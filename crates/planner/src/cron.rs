@@ -15,7 +15,7 @@ use cluster_model::spec::{Overlap, Schedule};
 use cluster_model::{Change, JobOutcome, JobRun, Service};
 
 use crate::Note;
-use crate::slots::{Steps, View};
+use crate::slots::{StageView, Steps};
 
 pub use schedule::{next_after, validate};
 
@@ -25,7 +25,7 @@ use schedule::Calendar;
 /// differ.
 const AHEAD_MAX_MS: u64 = 10 * 60_000;
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let service = view.service;
     let Some(schedule) = service.spec.job.schedule.as_ref() else { return };
     let calendar = match Calendar::new(&schedule.cron, &schedule.time_zone) {
@@ -54,7 +54,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
 }
 
 fn launch(
-    view: &View<'_>,
+    view: &StageView<'_>,
     schedule: &Schedule,
     children: &[&Service],
     at_ms: u64,

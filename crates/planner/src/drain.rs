@@ -19,13 +19,13 @@ use cluster_model::task::Moved;
 use cluster_model::{Availability, Desired, NewTask, Node, Reason, Service, State, Task};
 
 use crate::budget::is_healthy;
-use crate::slots::{Slot, Steps, View, is_unplaced, up};
+use crate::slots::{Slot, StageView, Steps, is_unplaced};
 use crate::{rollout, schedule, volumes};
 
 use pace::Pace;
 pub(crate) use pace::hope;
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     for leaving in survey(view) {
         let acts = matches!(leaving.verdict, DrainVerdict::Now | DrainVerdict::Begins);
         if acts && !steps.take_room() {
@@ -52,7 +52,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
 }
 
 /// The task stops; its slot gets a successor unless another task fills it already.
-fn go(view: &View<'_>, leaving: &Leaving<'_>, steps: &mut Steps) {
+fn go(view: &StageView<'_>, leaving: &Leaving<'_>, steps: &mut Steps) {
     let task = leaving.task;
     let reason = Reason::Reschedule(leaving.why);
     steps.set(task, Desired::Shutdown, reason.clone());
@@ -70,7 +70,7 @@ fn go(view: &View<'_>, leaving: &Leaving<'_>, steps: &mut Steps) {
 }
 
 /// The task goes on while its successor starts beside it.
-fn begin(view: &View<'_>, leaving: &Leaving<'_>, steps: &mut Steps) {
+fn begin(view: &StageView<'_>, leaving: &Leaving<'_>, steps: &mut Steps) {
     let task = leaving.task;
     let waits = !overlaps(view.state, view.service) || leaving.slot.any_alive(Some(task.id));
     let new = NewTask {
@@ -160,7 +160,7 @@ pub(crate) enum DrainVerdict<'a> {
 }
 
 /// The tasks of a service that must leave their nodes: first those that go whatever the others do.
-pub(crate) fn survey<'a>(view: &View<'a>) -> Vec<Leaving<'a>> {
+pub(crate) fn survey<'a>(view: &StageView<'a>) -> Vec<Leaving<'a>> {
     let state = view.state;
     let mut leaving: Vec<(Slot<'a>, &'a Task, &'a Node, Moved)> = view
         .slots
@@ -184,7 +184,7 @@ pub(crate) fn survey<'a>(view: &View<'a>) -> Vec<Leaving<'a>> {
 }
 
 fn verdict<'a>(
-    view: &View<'a>,
+    view: &StageView<'a>,
     slot: &Slot<'a>,
     task: &'a Task,
     node: &Node,
@@ -203,7 +203,7 @@ fn verdict<'a>(
     {
         return DrainVerdict::Copies { until_ms };
     }
-    if is_job && drained && up(task) {
+    if is_job && drained && task.is_up() {
         return DrainVerdict::Finishes { until_ms };
     }
     if !is_healthy(state, task) {
@@ -242,7 +242,7 @@ fn verdict<'a>(
 
 /// Successors that were started beside a task and given up, since its node changed last.
 pub(crate) fn tried<'s>(
-    view: &View<'_>,
+    view: &StageView<'_>,
     slot: &Slot<'s>,
     task: &Task,
 ) -> impl Iterator<Item = &'s Task> + use<'s> {

@@ -10,10 +10,10 @@ use cluster_model::fit;
 use cluster_model::spec::Strategy;
 use cluster_model::{Availability, Desired, NodeId, Observed, ServiceId, State, Task, TaskId};
 
-use crate::Held;
+use crate::SilentTasks;
 use crate::drain::{DrainVerdict, survey};
 use crate::schedule::{self, Inspection, RankedNode};
-use crate::slots::{Slots, View};
+use crate::slots::{Slots, StageView};
 use crate::storm::Storms;
 use crate::{restart, volumes};
 
@@ -24,7 +24,7 @@ const EXAMPLES_MAX: usize = 5;
 /// Restarts in a row that are called a crash loop.
 const CRASH_LOOP_FROM: u32 = 3;
 
-/// For whoever cannot wait.
+/// For users who cannot wait.
 const ANYWAY: &str = "; `clusterctl node drain --force` ends it all the same";
 
 /// About one task.
@@ -56,7 +56,7 @@ pub fn task(view: &State, id: TaskId, now_ms: u64) -> Explanation {
     if !task.fills_slot() {
         return Explanation { verdict: over(task), ..Explanation::default() };
     }
-    if let Some(verdict) = Held::of(view, now_ms).why(task) {
+    if let Some(verdict) = SilentTasks::of(view, now_ms).why(task) {
         return Explanation { verdict, ..Explanation::default() };
     }
     let Some(seen) = schedule::inspect(view, task, now_ms) else {
@@ -199,7 +199,7 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
     let storms = Storms::of(view, now_ms);
     for service in services.into_iter().filter_map(|service| view.service(service)) {
         let slots = Slots::of(view, service.id);
-        let leaving = survey(&View::of(view, service, &slots, &storms, now_ms.into()));
+        let leaving = survey(&StageView::of(view, service, &slots, &storms, now_ms.into()));
         for task in live.iter().filter(|task| task.service == service.id) {
             let verdict = leaving.iter().find(|leaving| leaving.task.id == task.id);
             let why = match verdict.map(|leaving| leaving.verdict) {

@@ -49,7 +49,7 @@ pub struct Effect {
     pub interrupts: bool,
 }
 
-/// Forecasts what follows from commands, taken one after the other. The first that would be refused is told by its
+/// Forecasts what follows from commands, taken one after the other. The first that would be refused is identified by its
 /// place.
 ///
 /// *Guarantees*: equal views, commands, times and seeds give equal forecasts.

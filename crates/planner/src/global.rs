@@ -13,7 +13,7 @@ use cluster_model::{
     Availability, Desired, JobOutcome, NewTask, Node, NodeId, NodeState, Reason, Task,
 };
 
-use crate::slots::{Slot, Steps, View};
+use crate::slots::{Slot, StageView, Steps};
 
 /// What a node is to a service.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ enum NodeStanding {
     Leaves(Moved),
 }
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let nowhere = !view.state.nodes().any(|node| meets(view, node));
     for slot in view.slots.iter() {
         if !retire(view, &slot, nowhere, steps) {
@@ -40,27 +40,27 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
 }
 
 /// Nodes that are to have a task and have none.
-pub(crate) fn vacant(view: &View<'_>) -> usize {
+pub(crate) fn vacant(view: &StageView<'_>) -> usize {
     let slots = by_node(view);
     takers(view).filter(|node| !slots.get(&node.id).is_some_and(|slot| has(view, slot))).count()
 }
 
-fn takers<'a>(view: &View<'a>) -> impl Iterator<Item = &'a Node> {
+fn takers<'a>(view: &StageView<'a>) -> impl Iterator<Item = &'a Node> {
     view.state.nodes().filter(|node| standing(view, Some(node)) == NodeStanding::Takes)
 }
 
-fn by_node<'a>(view: &View<'a>) -> BTreeMap<NodeId, Slot<'a>> {
+fn by_node<'a>(view: &StageView<'a>) -> BTreeMap<NodeId, Slot<'a>> {
     view.slots.iter().filter_map(|slot| Some((target(&slot)?, slot))).collect()
 }
 
 /// The slot has what its node is to have.
-fn has<'a>(view: &View<'a>, slot: &Slot<'a>) -> bool {
+fn has<'a>(view: &StageView<'a>, slot: &Slot<'a>) -> bool {
     view.occupied(slot) || view.done(slot).is_some()
 }
 
 /// The slot's node takes nothing new at present: what it has must not be replaced. It is looked
-/// at again when the node is active and heard.
-pub(crate) fn frozen(view: &View<'_>, slot: &Slot<'_>) -> bool {
+/// at again when the node is active and ready.
+pub(crate) fn frozen(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
     target(slot).is_some_and(|id| {
         let node = view.state.node(id);
         matches!(standing(view, node), NodeStanding::Keeps | NodeStanding::Silent)
@@ -68,7 +68,7 @@ pub(crate) fn frozen(view: &View<'_>, slot: &Slot<'_>) -> bool {
 }
 
 /// The slot belongs to a node that the cluster knows: its history is kept.
-pub(crate) fn owned(view: &View<'_>, slot: &Slot<'_>) -> bool {
+pub(crate) fn owned(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
     target(slot).is_some_and(|id| view.state.node(id).is_some())
 }
 
@@ -77,7 +77,7 @@ fn target(slot: &Slot<'_>) -> Option<NodeId> {
     slot.tasks().find_map(|task| task.extras.target)
 }
 
-fn standing(view: &View<'_>, node: Option<&Node>) -> NodeStanding {
+fn standing(view: &StageView<'_>, node: Option<&Node>) -> NodeStanding {
     let Some(node) = node else { return NodeStanding::Leaves(Moved::NodeRemoved) };
     let meets = meets(view, node);
     // Its machine changed its role. A user who asks for another role begins a rollout, and then the task has to go.
@@ -85,7 +85,7 @@ fn standing(view: &View<'_>, node: Option<&Node>) -> NodeStanding {
     let may_keep = || !is_rolling && view.service.spec.task.placement.keeps(node);
     match (node.spec.availability, node.state) {
         (Availability::Drain, _) => NodeStanding::Leaves(Moved::NodeDrained),
-        // What an unknown node is has not been heard.
+        // An unknown node has not described itself yet.
         (_, NodeState::Unknown) => NodeStanding::Silent,
         _ if !meets && !may_keep() => NodeStanding::Leaves(Moved::ConstraintsNotMet),
         (_, NodeState::Down) => NodeStanding::Silent,
@@ -96,14 +96,14 @@ fn standing(view: &View<'_>, node: Option<&Node>) -> NodeStanding {
 }
 
 /// The node is one that the service now asks for.
-fn meets(view: &View<'_>, node: &Node) -> bool {
+fn meets(view: &StageView<'_>, node: &Node) -> bool {
     view.service.task_spec(view.service.revision).is_some_and(|spec| spec.placement.admits(node))
 }
 
 /// Takes away what a node may not keep; false when there is no room left. Where no node at all is
 /// asked for any more, as after a typing error, nothing is taken for that: the rollout finds out at
 /// the cost of its bounds.
-fn retire(view: &View<'_>, slot: &Slot<'_>, nowhere: bool, steps: &mut Steps) -> bool {
+fn retire(view: &StageView<'_>, slot: &Slot<'_>, nowhere: bool, steps: &mut Steps) -> bool {
     let node = target(slot).and_then(|id| view.state.node(id));
     // The one that tried it waits for a node that is asked for.
     let stays = |task: &Task| {
@@ -144,7 +144,7 @@ fn retire(view: &View<'_>, slot: &Slot<'_>, nowhere: bool, steps: &mut Steps) ->
 
 /// A job that ended badly is over for every node; one that succeeded goes on where a node joins, unless
 /// a schedule launched it: its next launch finds the node.
-fn takes_more(view: &View<'_>) -> bool {
+fn takes_more(view: &StageView<'_>) -> bool {
     match view.service.spec.mode {
         Mode::Global => true,
         Mode::GlobalJob => match view.service.run.outcome {
@@ -158,7 +158,7 @@ fn takes_more(view: &View<'_>) -> bool {
 
 /// A task for each node that is to have one and has none. Slots keep their numbers while anything
 /// of them is known; new ones take the lowest that are free.
-fn fill(view: &View<'_>, steps: &mut Steps) {
+fn fill(view: &StageView<'_>, steps: &mut Steps) {
     let slots = by_node(view);
     let taken: BTreeSet<u32> = view.slots.iter().map(|slot| slot.number()).collect();
     let mut free = (1u32..).filter(|number| !taken.contains(number));

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use cluster_model::spec::Mode;
 use cluster_model::{Change, Desired, JobOutcome, NewTask, Observed, Reason, Task};
 
-use crate::slots::{Slot, Steps, View};
+use crate::slots::{Slot, StageView, Steps};
 use crate::{cron, global};
 
 /// Marks completions, and lets go of what has no part in the run.
-pub(crate) fn settle(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn settle(view: &StageView<'_>, steps: &mut Steps) {
     for slot in view.slots.iter() {
         let done = view.done(&slot);
         let changes: Vec<(&Task, Desired, Reason)> = slot
@@ -38,7 +38,7 @@ pub(crate) fn settle(view: &View<'_>, steps: &mut Steps) {
 }
 
 fn fate(
-    view: &View<'_>,
+    view: &StageView<'_>,
     slot: &Slot<'_>,
     task: &Task,
     done: Option<&Task>,
@@ -64,7 +64,7 @@ fn fate(
 
 /// Ends the run when there is nothing left to do or to wait for, and the job when its time to live
 /// is over.
-pub(crate) fn conclude(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn conclude(view: &StageView<'_>, steps: &mut Steps) {
     let (run, policy) = (view.service.run, &view.service.spec.job);
     if run.finished_at_ms != 0 {
         stop_all(view, run.outcome, steps);
@@ -93,7 +93,7 @@ pub(crate) fn conclude(view: &View<'_>, steps: &mut Steps) {
 }
 
 /// Nothing of a finished run goes on or is tried again.
-fn stop_all(view: &View<'_>, outcome: JobOutcome, steps: &mut Steps) {
+fn stop_all(view: &StageView<'_>, outcome: JobOutcome, steps: &mut Steps) {
     let reason = match outcome {
         JobOutcome::TimedOut => Reason::TimedOut,
         JobOutcome::Succeeded => Reason::Completed,
@@ -111,7 +111,7 @@ fn stop_all(view: &View<'_>, outcome: JobOutcome, steps: &mut Steps) {
 }
 
 /// How the run ended, if it did: every slot is done, or spent and nothing else is under way.
-fn outcome(view: &View<'_>) -> Option<JobOutcome> {
+fn outcome(view: &StageView<'_>) -> Option<JobOutcome> {
     let (mut done, mut spent) = (0usize, 0usize);
     for slot in view.slots.iter() {
         // Slots beyond the completions are on their way out.
@@ -145,7 +145,7 @@ fn outcome(view: &View<'_>) -> Option<JobOutcome> {
 
 /// Starts slots in order, as many at once as are asked for. A slot keeps its place while its next
 /// attempt waits, and until the last of its tasks has stopped.
-pub(crate) fn start(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn start(view: &StageView<'_>, steps: &mut Steps) {
     let Mode::ReplicatedJob { completions, max_concurrent } = view.service.spec.mode else {
         return;
     };

@@ -45,7 +45,7 @@ use std::sync::Arc;
 use cluster_model::{Change, ServiceId};
 
 pub use ids::Ids;
-pub use lost::Held;
+pub use lost::SilentTasks;
 pub use now::{ClockSet, Now, keep_deadlines};
 pub use pass::{plan, plan_looking};
 pub use schedule::Looks;

@@ -13,7 +13,7 @@ use crate::{Plan, earlier, storm};
 /// So many late nodes may be the beginning of a storm.
 const LATE_MIN: usize = 3;
 
-/// When a node was last heard, in milliseconds of any clock.
+/// When a node's last heartbeat arrived, in milliseconds of any clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     pub heard_ms: u64,
@@ -29,7 +29,7 @@ impl From<u64> for Lease {
 
 /// Plans for the nodes whose lease ended.
 ///
-/// `leases` answers in the same time as `now_ms`. A node it does not know is left alone, so whoever
+/// `leases` uses the same clock as `now_ms`. A node it does not know is left alone, so a caller that
 /// begins to lead first grants every ready node a fresh lease.
 pub fn plan<L: Into<Lease>>(
     view: &State,
@@ -44,7 +44,7 @@ pub fn plan<L: Into<Lease>>(
     let counted = |lease: &Lease| now_ms.saturating_sub(lease.counts_from_ms);
     let silent: Vec<(&Node, u64)> =
         known.iter().map(|(node, lease)| (*node, counted(lease))).collect();
-    // A node that is well is heard more than twice in a lease.
+    // A node that is well sends more than two heartbeats in a lease.
     let late = |silent_ms: u64| silent_ms > lease_ms / 2;
     let storms = gathering(view, &silent, late, lease_ms);
     for (node, lease) in &known {

@@ -1,14 +1,14 @@
 //! Tasks of silent nodes: when they are given up for lost, as their service's policy says, unless
 //! a storm is on.
 //!
-//! Why a task is waited for is worked out when somebody asks ([`Held`]) and never written down: in a
+//! Why a task is waited for is worked out when somebody asks ([`SilentTasks`]) and never written down: in a
 //! storm that would be a write for each task of thousands of nodes, just when there is no time.
 
 use cluster_model::spec::Disconnect;
 use cluster_model::{Node, Service, State, Task};
 
 use crate::now::Now;
-use crate::slots::{Steps, View};
+use crate::slots::{StageView, Steps};
 use crate::storm::{Hold, Storms};
 
 /// Beyond what is known to pass until a worker stopped a task by itself.
@@ -32,13 +32,13 @@ enum Why<'a> {
 }
 
 /// Says why tasks of silent nodes are not replaced, as things are in one view.
-pub struct Held<'a> {
+pub struct SilentTasks<'a> {
     state: &'a State,
     storms: Storms,
     now: Now,
 }
 
-impl<'a> Held<'a> {
+impl<'a> SilentTasks<'a> {
     pub fn of(state: &'a State, now_ms: u64) -> Self {
         Self { state, storms: Storms::of(state, now_ms), now: now_ms.into() }
     }
@@ -66,7 +66,7 @@ impl<'a> Held<'a> {
     }
 }
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     for (task, node) in silent(view) {
         match verdict(view.service, view.storms, view.now, task, node) {
             LossVerdict::Lost => {
@@ -85,7 +85,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
 }
 
 /// Of a removed service nothing is waited for, since nothing will take its place.
-pub(crate) fn give_up(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn give_up(view: &StageView<'_>, steps: &mut Steps) {
     for (task, _) in silent(view) {
         if !steps.take_room() {
             return;
@@ -94,8 +94,8 @@ pub(crate) fn give_up(view: &View<'_>, steps: &mut Steps) {
     }
 }
 
-/// Tasks that may run on nodes that are not heard.
-fn silent<'a>(view: &'a View<'_>) -> impl Iterator<Item = (&'a Task, &'a Node)> {
+/// Tasks that may run on nodes that are down.
+fn silent<'a>(view: &'a StageView<'_>) -> impl Iterator<Item = (&'a Task, &'a Node)> {
     view.slots
         .iter()
         .flat_map(|slot| slot.tasks())
@@ -127,8 +127,8 @@ fn verdict<'a>(
     }
 }
 
-/// When the worker has surely stopped the task by itself. It counts from when it last heard a
-/// manager, which is before a manager last heard it, and the lease has been waited for already.
+/// When the worker has surely stopped the task by itself. It counts from the last acknowledgement that it
+/// received, which is older than its last heartbeat, and the lease has been waited for already.
 fn stopped_at_ms(service: &Service, now: Now, task: &Task, node: &Node, after_ms: u64) -> u64 {
     let takes_ms = service.task_spec(task.revision).map_or(0, |spec| {
         spec.container.stop_grace_period_ms.saturating_add(spec.drain_timeout_ms)

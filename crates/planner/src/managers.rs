@@ -1,13 +1,13 @@
 //! The managers' own group: which changes of its voters are safe now, and which dead voter a spare
 //! should replace.
 //!
-//! Only managers that are heard count: a voter that is merely listed keeps nothing alive. Every
-//! change needs a heard majority before it, or it cannot be agreed on, and after it, or nothing
+//! Only reachable managers count: a voter that is merely listed keeps nothing alive. Every
+//! change needs a reachable majority before it, or it cannot be agreed on, and after it, or nothing
 //! more could.
 
 use cluster_model::NodeId;
 
-/// A manager that was silent for longer is not heard: many heartbeats, and less than people wait.
+/// A manager that was silent for longer is unreachable: many heartbeats, and less than people wait.
 pub const HEARD_WITHIN_MS: u64 = 1_500;
 /// Entries that a newcomer to the voters may lack.
 pub const LAG_MAX: u64 = 1_000;
@@ -18,7 +18,7 @@ pub struct Seat {
     pub id: NodeId,
     pub name: String,
     pub voter: bool,
-    /// How long ago it was last heard, milliseconds; 0 for the leader itself.
+    /// How long ago it last responded, milliseconds; 0 for the leader itself.
     pub silent_ms: u64,
     /// Entries of the log that it does not hold yet.
     pub lag: u64,
@@ -89,7 +89,7 @@ fn agrees(voters: &[&Seat], when: &str) -> Result<(), String> {
     ))
 }
 
-/// Refuses what would leave the group unable to agree, names who is not heard and says what to do.
+/// Refuses what would leave the group unable to agree, names who is unreachable and says what to do.
 /// A change that is made already is fine.
 pub fn check(seats: &[Seat], change: Change) -> Result<(), String> {
     let voters: Vec<&Seat> = seats.iter().filter(|seat| seat.voter).collect();
@@ -135,7 +135,7 @@ pub fn check(seats: &[Seat], change: Change) -> Result<(), String> {
 }
 
 /// Which dead voter gives its vote to which spare: the longest silent one to the spare that holds
-/// most. One at a time, and never so that too few voters are heard.
+/// most. One at a time, and never so that too few voters are reachable.
 pub fn replacement(seats: &[Seat], after_ms: u64) -> Replacement {
     if after_ms == 0 {
         return Replacement::Nothing { look_in_ms: None };

@@ -1,7 +1,7 @@
 //! When a pass is made, and what moments in the state mean then.
 //!
 //! They were written by the clocks of managers and workers. When a date that was wrong is set, what was written
-//! before seems to be hours ahead, or hours ago. So whoever waits for a span of time asks here, and compares nothing
+//! before seems to be hours ahead, or hours ago. So every stage that waits for a span of time asks here, and compares nothing
 //! itself.
 //!
 //! *Guarantees*: a clock that is set ends nothing early and holds nothing up for longer than it was off.

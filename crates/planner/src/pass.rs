@@ -13,7 +13,7 @@ use cluster_model::{Change, Service, ServiceId, State};
 use crate::draft::Draft;
 use crate::now::Now;
 use crate::schedule::Looks;
-use crate::slots::{Slots, Steps, View};
+use crate::slots::{Slots, StageView, Steps};
 use crate::storm::Storms;
 use crate::{
     Ids, Note, Plan, Scope, checks, cron, drain, earlier, global, job, lost, queue, reaper,
@@ -30,7 +30,7 @@ const PLACEMENTS_MAX: usize = 10_000;
 const MANY: usize = 256;
 /// Rounds until a pass gives the rest to the next one.
 const ROUNDS_MAX: usize = 24;
-type StageFn = fn(&View<'_>, &mut Steps);
+type StageFn = fn(&StageView<'_>, &mut Steps);
 
 /// In this order: where data is, before anything moves; what is given up for lost; which slots there are; which revision they run, so
 /// that a slot that failed during an update is not first restarted with the old one; restarts;
@@ -255,12 +255,12 @@ impl Pass {
         let service = state.service(id).filter(|service| service.removed == removed)?;
         let slots = Slots::of(state, id);
         let storms = self.storms.clone();
-        let view = View::of(state, service, &slots, &storms, self.now);
+        let view = StageView::of(state, service, &slots, &storms, self.now);
         stages.map(|stage| self.run(*stage, &view, ids)).find(|changes| !changes.is_empty())
     }
 
-    /// Answers what the stage wants changed.
-    fn run(&mut self, stage: StageFn, view: &View<'_>, ids: &mut Ids) -> Vec<Change> {
+    /// Returns what the stage wants changed.
+    fn run(&mut self, stage: StageFn, view: &StageView<'_>, ids: &mut Ids) -> Vec<Change> {
         let room = self.slots_left.min(SLOTS_OF_SERVICE_MAX);
         let mut steps = Steps::within(room);
         stage(view, &mut steps);

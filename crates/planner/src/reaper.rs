@@ -4,7 +4,7 @@
 
 use cluster_model::{Desired, Task};
 
-use crate::slots::{Slot, Steps, View, age};
+use crate::slots::{Slot, StageView, Steps, age};
 use crate::{global, rollout};
 
 /// Tasks kept per slot, the present one included.
@@ -12,7 +12,7 @@ const KEPT: usize = 5;
 /// The same where the restart policy counts the attempts of a window.
 const KEPT_OF_WINDOW: usize = 51;
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let most = kept(view);
     for slot in view.slots.iter() {
         let done = view.done(&slot).is_some();
@@ -31,7 +31,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
 }
 
 /// Attempts of a window are counted over the history, so it has to reach that far.
-fn kept(view: &View<'_>) -> usize {
+fn kept(view: &StageView<'_>) -> usize {
     let counted = view
         .service
         .task_spec(view.service.revision)
@@ -45,7 +45,7 @@ fn kept(view: &View<'_>) -> usize {
 /// The oldest tasks beyond what is kept. What still decides something stays: tasks that are not
 /// over or not dealt with, the ones that say the slot is spent or done, and the first that failed in
 /// the present rollout.
-fn surplus<'a>(view: &View<'a>, slot: &Slot<'a>, kept: usize) -> Vec<&'a Task> {
+fn surplus<'a>(view: &StageView<'a>, slot: &Slot<'a>, kept: usize) -> Vec<&'a Task> {
     let telling = [
         slot.exhausted(),
         slot.completed(view.service.revision),

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster_model::spec::Mode;
 use cluster_model::{Desired, NewTask, NodeId, Reason};
 
-use crate::slots::{Slot, Steps, View};
+use crate::slots::{Slot, StageView, Steps};
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let Mode::Replicated { replicas } = view.service.spec.mode else { return };
     let wanted = replicas as usize;
     let occupied: Vec<Slot<'_>> = view.slots.iter().filter(|slot| view.occupied(slot)).collect();
@@ -21,7 +21,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
     }
 }
 
-fn grow(view: &View<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps) {
+fn grow(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps) {
     let taken: BTreeSet<u32> = occupied.iter().map(Slot::number).collect();
     let vacant: BTreeMap<u32, Slot<'_>> = view
         .slots
@@ -50,16 +50,16 @@ fn grow(view: &View<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps
 
 /// Lets go first of what does not run, then of the node that has most of this service, then of
 /// the highest slot.
-fn shrink(view: &View<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps) {
+fn shrink(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps) {
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut order: Vec<(u8, u32, u32, usize)> = Vec::with_capacity(occupied.len());
     for (place, slot) in occupied.iter().enumerate() {
         // Of two tasks beside each other, the one that runs speaks for the slot.
-        let holder = slot.newcomer().filter(|task| view.up(task)).or_else(|| slot.holder());
+        let holder = slot.newcomer().filter(|task| view.is_live(task)).or_else(|| slot.holder());
         let standing = match holder {
             None => 0,
             Some(task) if task.node.is_none() => 1,
-            Some(task) if !view.up(task) => 2,
+            Some(task) if !view.is_live(task) => 2,
             Some(_) => 3,
         };
         // The n-th copy on its node: taking the largest first levels the nodes.

@@ -3,7 +3,7 @@
 //! Restart: the task ended by itself, its policy decides and counts. If it failed during an update
 //! that goes no further, its slot returns to the revision before. Reschedule: its node was
 //! lost, which is not its failure and costs no attempt. Either way the successor is made at once
-//! and prepared while it waits; here it is also told to run, when its time has come and nothing
+//! and prepared while it waits; here it is also set to run, when its time has come and nothing
 //! else in the slot may be alive. A task that started beside the slot's holder and ended is followed
 //! by another beside it for as long as the update wants one; when the holder itself ends, the task
 //! beside it takes over. A task that could not even start has shown that preparing is what
@@ -17,10 +17,10 @@ use cluster_model::task::Moved;
 use cluster_model::{Desired, NewTask, Observed, Reason, State, Task};
 
 use crate::now::awaited;
-use crate::slots::{Slot, Steps, View, age};
+use crate::slots::{Slot, StageView, Steps, age};
 use crate::{drain, rollout};
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     for slot in view.slots.iter() {
         for task in [slot.holder(), slot.newcomer()].into_iter().flatten() {
             promote(view, &slot, task, steps);
@@ -46,7 +46,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
 
 /// The ended task of a slot that something follows: the one that filled it, or one that started
 /// beside the one that still does, if the update still wants that.
-fn followed<'a>(view: &View<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+fn followed<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     match slot.holder() {
         None => slot.lead(),
         Some(holder) => slot.ended_newcomer().filter(|task| {
@@ -58,8 +58,8 @@ fn followed<'a>(view: &View<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     }
 }
 
-/// Tells a waiting successor to run, or when to look at it again.
-fn promote(view: &View<'_>, slot: &Slot<'_>, task: &Task, steps: &mut Steps) {
+/// Lets a waiting successor run, or says when to look at it again.
+fn promote(view: &StageView<'_>, slot: &Slot<'_>, task: &Task, steps: &mut Steps) {
     let waits_for = |other: &Task| {
         let is_alive = task.extras.beside == Some(other.id) && other.holds_resources();
         is_alive && !rollout::runs_with(view, task.revision, other)
@@ -82,12 +82,12 @@ pub(crate) fn waits_until(state: &State, task: &Task, now_ms: u64) -> Option<u64
     awaited(now_ms, at_ms, backoff::longest_ms(&spec.restart))
 }
 
-fn policy<'a>(view: &View<'a>, task: &Task) -> Option<&'a RestartPolicy> {
+fn policy<'a>(view: &StageView<'a>, task: &Task) -> Option<&'a RestartPolicy> {
     view.service.task_spec(task.revision).map(|spec| &spec.restart)
 }
 
 /// Decides what comes after a task that ended.
-fn succeed(view: &View<'_>, slot: &Slot<'_>, last: &Task, steps: &mut Steps) {
+fn succeed(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mut Steps) {
     let job = view.service.spec.mode.is_job();
     if job && last.status.state == Observed::Complete {
         return;
@@ -150,7 +150,7 @@ fn succeed(view: &View<'_>, slot: &Slot<'_>, last: &Task, steps: &mut Steps) {
 
 /// The task's own policy allows no more, but there is a newer revision that was not yet tried in
 /// this slot.
-fn has_another_to_try(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> bool {
+fn has_another_to_try(view: &StageView<'_>, slot: &Slot<'_>, last: &Task) -> bool {
     let fresh = view.fresh_revision();
     last.revision != view.service.revision
         && last.revision != fresh

@@ -24,7 +24,7 @@ use cluster_model::spec::Order;
 use cluster_model::{Rollout, Task};
 
 use crate::drain;
-use crate::slots::{Slot, View};
+use crate::slots::{Slot, StageView};
 
 pub(crate) use failure::{first as first_failure, goes_back};
 pub(crate) use judge::plan as judge;
@@ -34,7 +34,7 @@ pub(crate) use survey::Survey;
 
 /// A task of the present revision is wanted beside the slot's holder: that one is outdated and stays
 /// where it is, or cannot start elsewhere, and the update has not been found bad.
-pub(crate) fn wants_beside(view: &View<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
+pub(crate) fn wants_beside(view: &StageView<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
     view.is_outdated(holder)
         && (drain::must_move(view.state, view.service, holder).is_none()
             || takes_leaving(view, slot, holder))
@@ -45,14 +45,14 @@ pub(crate) fn wants_beside(view: &View<'_>, slot: &Slot<'_>, holder: &Task) -> b
 
 /// The new task of a slot runs while the old one does. Otherwise it is prepared then, and runs once
 /// the old one has ended.
-pub(crate) fn runs_beside(view: &View<'_>) -> bool {
+pub(crate) fn runs_beside(view: &StageView<'_>) -> bool {
     let starts_first = view.service.update_policy().order == Order::StartFirst;
     view.canaries() > 0 || starts_first && !view.state.writes_alone(view.service)
 }
 
 /// A task of this revision may run while the old one of its slot does, beside which it started: by the
 /// rules of updates if it is of another revision, else by those of drains.
-pub(crate) fn runs_with(view: &View<'_>, revision: u32, old: &Task) -> bool {
+pub(crate) fn runs_with(view: &StageView<'_>, revision: u32, old: &Task) -> bool {
     if revision == old.revision {
         drain::overlaps(view.state, view.service)
     } else {
@@ -60,28 +60,28 @@ pub(crate) fn runs_with(view: &View<'_>, revision: u32, old: &Task) -> bool {
     }
 }
 
-/// Whoever has to leave its node does so as it is, and is updated then. Where that was tried in vain
+/// A task that has to leave its node does so as it is, and is updated then. Where that was tried in vain
 /// the update takes the slot at once: it may be what helps.
-pub(crate) fn takes_leaving(view: &View<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
+pub(crate) fn takes_leaving(view: &StageView<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
     is_due(view, slot, holder) && drain::tried(view, slot, holder).next().is_some()
 }
 
 /// Nothing keeps the update from the slot.
-fn is_due(view: &View<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
+fn is_due(view: &StageView<'_>, slot: &Slot<'_>, holder: &Task) -> bool {
     view.is_outdated(holder) && moves(view) && view.canaries() == 0 && !survey::is_spent(view, slot)
 }
 
-fn state(view: &View<'_>) -> Option<RolloutState> {
+fn state(view: &StageView<'_>) -> Option<RolloutState> {
     view.service.rollout.as_ref().map(|rollout| rollout.state)
 }
 
 /// The rollout that is under way, steered or not.
-fn unfinished<'a>(view: &View<'a>) -> Option<&'a Rollout> {
+fn unfinished<'a>(view: &StageView<'a>) -> Option<&'a Rollout> {
     view.service.rollout.as_ref().filter(|rollout| !rollout.state.is_over())
 }
 
 /// Slots may move.
-fn moves(view: &View<'_>) -> bool {
+fn moves(view: &StageView<'_>) -> bool {
     match state(view) {
         Some(RolloutState::Running | RolloutState::Completed) | None => true,
         Some(

@@ -8,7 +8,7 @@
 //! state has moved on.
 //!
 //! A task that finds no room first waits for room that is about to be free anyway (`claim`), then
-//! takes it from tasks of lower priority (`preempt`), else says why it waits (`words`). Whoever lacks only
+//! takes it from tasks of lower priority (`preempt`), else says why it waits (`words`). A task that lacks only
 //! another service on the node of its data has that one come (`call`).
 
 mod call;
@@ -433,7 +433,7 @@ impl<'a> Placer<'a> {
 }
 
 /// The two texts differ at most in amounts of room, which change with every task that comes or
-/// goes: writing each would fill the log with them. Who asks is told the present ones.
+/// goes: writing each would fill the log with them. A request returns the present ones.
 fn says_the_same(said: &str, now: &str) -> bool {
     let plain = |text: &str| -> String {
         text.chars().filter(|c| !c.is_ascii_digit() && *c != '.').collect()

@@ -21,7 +21,7 @@ use crate::storm::Storms;
 use crate::{Ids, Note, earlier};
 
 /// What a stage looks at.
-pub(crate) struct View<'a> {
+pub(crate) struct StageView<'a> {
     pub state: &'a State,
     pub service: &'a Service,
     pub slots: &'a Slots<'a>,
@@ -33,7 +33,7 @@ pub(crate) struct View<'a> {
     pub survey: OnceCell<Survey<'a>>,
 }
 
-impl<'a> View<'a> {
+impl<'a> StageView<'a> {
     pub fn of(
         state: &'a State,
         service: &'a Service,
@@ -100,17 +100,17 @@ impl<'a> View<'a> {
         task.node.filter(|node| self.state.is_down(*node)).and_then(|node| self.state.node(node))
     }
 
-    /// As [`up`], and its node is heard. What runs on a silent node fills its slot but is no help.
-    pub fn up(&self, task: &Task) -> bool {
-        up(task) && self.silent_node(task).is_none()
+    /// As [`Task::is_up`], and its node is not down. What runs on a silent node fills its slot but is no help.
+    pub fn is_live(&self, task: &Task) -> bool {
+        task.is_up() && self.silent_node(task).is_none()
     }
 
-    /// As [`Task::serves`], and its node is heard.
+    /// As [`Task::serves`], and its node is not down.
     pub fn serves(&self, task: &Task) -> bool {
         task.serves() && self.silent_node(task).is_none()
     }
 
-    /// All is done that can be done before it runs, and its node is heard.
+    /// All is done that can be done before it runs, and its node is not down.
     pub fn is_prepared(&self, task: &Task) -> bool {
         task.desired == Desired::Ready
             && task.status.state == Observed::Ready
@@ -229,11 +229,6 @@ pub(crate) fn age(task: &Task) -> (u64, u64, u64) {
     (task.created_at_ms, task.version, task.id.0)
 }
 
-/// The task does what its slot is there for.
-pub(crate) fn up(task: &Task) -> bool {
-    task.desired == Desired::Running && task.status.state == Observed::Running
-}
-
 /// The scheduler looked and found no node.
 pub(crate) fn is_unplaced(task: &Task) -> bool {
     task.fills_slot() && task.node.is_none() && task.status.details.message.is_some()
@@ -317,7 +312,7 @@ impl Steps {
     }
 
     /// Proposes what is to become of the rollout; what was read must still be so.
-    pub fn set_rollout(&mut self, view: &View<'_>, rollout: Rollout) {
+    pub fn set_rollout(&mut self, view: &StageView<'_>, rollout: Rollout) {
         let Some(read) = &view.service.rollout else { return };
         self.changes.push(Change::SetRollout {
             service: view.service.id,
@@ -326,7 +321,7 @@ impl Steps {
         });
     }
 
-    pub fn roll_back(&mut self, view: &View<'_>, message: Arc<str>) {
+    pub fn roll_back(&mut self, view: &StageView<'_>, message: Arc<str>) {
         let Some(read) = &view.service.rollout else { return };
         let (service, version) = (view.service.id, read.version);
         self.changes.push(Change::RollBack { service, version, message });

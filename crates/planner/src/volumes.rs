@@ -12,14 +12,14 @@ use cluster_model::{Availability, Change, Desired, NodeId, NodeState, Service, S
 
 use crate::now::due;
 use crate::schedule;
-use crate::slots::{Steps, View};
+use crate::slots::{StageView, Steps};
 
 /// After a move that failed.
 const RETRY_MS: u64 = 60 * 1000;
 /// So long after that it is clear whether there was another try.
 const BEGIN_MS: u64 = 5 * 1000;
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     bind_plain(view, steps);
     // Several slots may share a part.
     let mut moved = BTreeSet::new();
@@ -75,8 +75,8 @@ fn following_data(state: &State) -> Vec<(NodeId, Coming<'_>)> {
     coming
 }
 
-/// Of a cluster that was founded before homes were written down, the newest task of each slot tells where the data is.
-fn bind_plain(view: &View<'_>, steps: &mut Steps) {
+/// Of a cluster that was founded before homes were written down, the newest task of each slot shows where the data is.
+fn bind_plain(view: &StageView<'_>, steps: &mut Steps) {
     let uses_volumes = |task: &Task| {
         let spec = view.service.task_spec(task.revision);
         spec.is_some_and(|spec| spec.uses_volumes())
@@ -97,7 +97,7 @@ fn bind_plain(view: &View<'_>, steps: &mut Steps) {
 
 /// The parts of a task whose home it has to leave, or cannot go to, and that are not on their way yet.
 fn misplaced<'a>(
-    view: &View<'a>,
+    view: &StageView<'a>,
     task: &'a Task,
     steps: &mut Steps,
 ) -> Vec<(&'a str, PartName, &'a Part)> {

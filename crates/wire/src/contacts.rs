@@ -1,8 +1,8 @@
-//! Where the managers are, as each answer to a user tells it in its header.
+//! Where the managers are, as the header of each response to a user lists them.
 
 /// The header.
 pub const KEY: &str = "cluster-managers";
-/// Beyond these none are told: a header has its bounds.
+/// No more than these are sent: a header has its bounds.
 const ADDRESSES_MAX: usize = 64;
 
 pub fn encode<'a>(addresses: impl Iterator<Item = &'a str>) -> String {

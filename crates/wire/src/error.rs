@@ -186,7 +186,7 @@ impl From<Failure> for Status {
 pub fn code_of(status: &Status) -> Option<Code> {
     let text = status.metadata().get(CODE_KEY)?.to_str().ok()?;
     match Code::ALL.iter().copied().find(|code| code.as_str() == text) {
-        // So earlier releases said it, and whoever removes something would take it for done.
+        // So earlier releases said it, and a caller that removes something would take it for done.
         Some(Code::NotFound) if status.message().starts_with(NO_RPC) => Some(Code::OlderManager),
         code => code,
     }

@@ -1,4 +1,4 @@
-//! What a worker says it holds when it comes back, so that it is told only what it lacks.
+//! What a worker says it holds when it comes back, so that it receives only what it lacks.
 
 use std::borrow::Borrow;
 
@@ -40,7 +40,7 @@ impl Held {
         }
     }
 
-    /// As the worker was told.
+    /// As the worker received it.
     pub fn from_pb(assignment: &pb::Assignment) -> Result<Self, DecodeError> {
         let ports = assignment.target_ports.iter().map(|port| u16::try_from(*port));
         Ok(Self {
@@ -56,7 +56,7 @@ impl Held {
     }
 }
 
-/// Ports of containers that shall have a listener. Whether somebody hears datagrams cannot be seen.
+/// Ports of containers that shall have a listener. Whether a program receives datagrams cannot be seen.
 pub fn published_targets(service: &Service) -> impl Iterator<Item = u16> {
     let streams = service.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
     streams.map(|port| port.target)

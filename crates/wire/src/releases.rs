@@ -1,11 +1,11 @@
-//! How much of requests a manager understands, as each of its answers to a user tells it in the header: it passes over
+//! How much of requests a manager understands, as the header of each of its responses to a user reports: it ignores
 //! fields that it does not know, without a word.
 
 use tonic::metadata::MetadataMap;
 
 use crate::contacts;
 
-/// What managers of this release understand. A release whose requests can say something new raises it, and tells in
+/// What managers of this release understand. A release whose requests can say something new raises it, and says in
 /// `client/src/client/older.rs` which do. Up to 3 it is what workers understand of specs; 4: a new service that replaces
 /// one; 5: dependencies and roles of machines.
 pub const UNDERSTANDS: u32 = QUEUES_CHANGES;
@@ -16,10 +16,10 @@ pub const REPLACES_SERVICES: u32 = 4;
 
 /// The header.
 pub const KEY: &str = "cluster-understands";
-/// Of managers that told where the managers are, and not this.
+/// Of managers that sent the list of managers, but not this header.
 const BEFORE_IT_WAS_TOLD: u32 = 3;
 
-/// What a manager told; 0: it is of the first release.
+/// What a manager reported; 0: it is of 0.1.0.
 pub fn understands(answer: &MetadataMap) -> u32 {
     let told = answer.get(KEY).and_then(|told| told.to_str().ok()?.parse().ok());
     told.unwrap_or(if answer.contains_key(contacts::KEY) { BEFORE_IT_WAS_TOLD } else { 0 })

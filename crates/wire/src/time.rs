@@ -1,4 +1,4 @@
-//! The cluster's time, as each answer to a user tells it in its header: moments in answers are of it.
+//! The cluster's time, as the header of each response to a user reports it: all times in responses are by this clock.
 
 use tonic::metadata::MetadataMap;
 

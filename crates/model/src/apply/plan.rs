@@ -11,7 +11,7 @@ use crate::command::{Change, NewTask, Reply};
 use crate::fit::{Seeker, fits};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::node::NodeState;
-use crate::seldom::Seldom;
+use crate::sparse::Sparse;
 use crate::task::{Desired, Extras, Observed, Reason, Task, TaskStatus};
 
 impl Step<'_> {
@@ -26,7 +26,7 @@ impl Step<'_> {
         Reply::Counted { taken, refused }
     }
 
-    /// Answers how many of how many steps were taken.
+    /// Returns how many of how many steps were taken.
     fn change(&mut self, at_ms: u64, change: &Change) -> (u32, u32) {
         let one = |done: bool| (u32::from(done), 1);
         match change {
@@ -115,7 +115,7 @@ impl Step<'_> {
             let known = (new.slot <= top).then(|| self.state.tasks_of_slot(service, new.slot));
             for task in known.into_iter().flatten() {
                 filled |= task.fills_slot() && Some(task.id) != new.beside;
-                alive |= new.desired == Desired::Running && bars(task, id, new.beside);
+                alive |= new.desired == Desired::Running && blocks(task, id, new.beside);
             }
             let waits = matches!(new.desired, Desired::Ready | Desired::Running);
             let double = (filled || alive) && !is(Mutant::DoublePlacement);
@@ -143,7 +143,7 @@ impl Step<'_> {
                 restarts: new.restarts,
                 withdrawn: 0,
                 status: TaskStatus::new(Observed::Pending, at_ms),
-                extras: Seldom::new(Extras {
+                extras: Sparse::new(Extras {
                     not_before_ms: new.not_before_ms,
                     target: new.target,
                     beside: new.beside,
@@ -167,7 +167,7 @@ impl Step<'_> {
         id: TaskId,
         beside: Option<TaskId>,
     ) -> bool {
-        self.state.tasks_of_slot(service, slot).any(|task| bars(task, id, beside))
+        self.state.tasks_of_slot(service, slot).any(|task| blocks(task, id, beside))
     }
 
     /// The slots that belong to nodes.
@@ -299,7 +299,7 @@ impl Step<'_> {
 }
 
 /// The task may be running and must not while this other one of its slot does.
-fn bars(task: &Task, id: TaskId, beside: Option<TaskId>) -> bool {
+fn blocks(task: &Task, id: TaskId, beside: Option<TaskId>) -> bool {
     let pair = task.extras.beside == Some(id) || beside == Some(task.id);
     task.id != id && !pair && task.holds_resources()
 }

@@ -91,7 +91,7 @@ impl Step<'_> {
             Steer::Promote => {
                 rollout.state = RolloutState::Running;
                 rollout.promoted = true;
-                // Whoever finds the canaries good has seen what failed.
+                // The user who promotes the canaries has seen what failed.
                 rollout.started_at_ms = at_ms;
                 rollout.failures = 0;
                 "canaries promoted by a user"
@@ -152,7 +152,7 @@ impl Step<'_> {
         let mut service = back;
         // Nobody means the revision that failed when they ask for the one before.
         service.previous = None;
-        // The spec changed under whoever read it before.
+        // The spec has changed for callers that read it before.
         service.version = self.index;
         service.updated_at_ms = at_ms;
         self.write_service(service);

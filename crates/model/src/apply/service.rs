@@ -27,7 +27,7 @@ impl Step<'_> {
         Ok(Reply::Service { id, version: self.index })
     }
 
-    /// A job that a schedule launches; answers its name.
+    /// A job that a schedule launches; returns its name.
     pub(super) fn create_child(
         &mut self,
         id: ServiceId,

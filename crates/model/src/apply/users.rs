@@ -42,7 +42,7 @@ impl Step<'_> {
     fn renew_user(&mut self, name: &str, id: NodeId, not_after: u64) -> Result<Reply, Refusal> {
         let user = self.state.user(name).filter(|user| user.id == id).cloned();
         let mut user = user.ok_or_else(|| missing(name))?;
-        // Answers may overtake each other.
+        // Responses may overtake each other.
         user.not_after = user.not_after.max(not_after);
         self.state.put_user(self.index, name, user);
         Ok(Reply::Done)
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!((admits(&state, Some("anna"), 7), state.users_version()), (false, 13));
         assert!(change(&mut state, 14, revoke()).is_err());
 
-        // Whoever gets the name next has nothing to do with the old certificates.
+        // The next user of the name has nothing to do with the old certificates.
         change(&mut state, 15, create("anna", 9)).unwrap();
         assert!(!admits(&state, Some("anna"), 7) && admits(&state, Some("anna"), 9));
         assert!(change(&mut state, 16, renew(7)).is_err(), "revoked while it was renewed");

@@ -170,7 +170,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Past tasks that had the volume tell nothing any more of where its data is: it would come back as one of
+    /// Past tasks that had the volume no longer show where its data is: it would come back as one of
     /// those that earlier releases made.
     fn forget_users(&mut self, name: &str) {
         let had_it = |service: &Service, revision: u32| {

@@ -1,6 +1,6 @@
 //! Ports of nodes that lead to containers.
 //!
-//! Ports of the first release are pairs of numbers, and are stored as such. What is new of a port stands
+//! Ports of 0.1.0 are pairs of numbers, and are stored as such. What is new of a port stands
 //! before it as a pair whose target is 0: no port has that target, since managers of every release refuse it
 //! before it comes into their log.
 
@@ -35,7 +35,7 @@ pub enum Source {
     Visitor,
     /// The node that runs the container.
     Node,
-    /// The node, which first tells of the visitor in a header of the PROXY protocol.
+    /// The node, which first names the visitor in a header of the PROXY protocol.
     ProxyV1,
     ProxyV2,
 }

@@ -142,7 +142,7 @@ impl From<Stored> for ContainerSpec {
 mod tests {
     use super::*;
 
-    /// The struct as the first release stored it, as far as the place that grew.
+    /// The struct as 0.1.0 stored it, as far as the place that grew.
     #[derive(Serialize)]
     struct First {
         image: String,

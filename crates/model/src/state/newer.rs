@@ -1,7 +1,7 @@
-//! Tables that came after the first release.
+//! Tables that came after 0.1.0.
 //!
 //! They stand at the end of the stored state and are left out while all are empty, so that a cluster
-//! that uses none of them has the bytes of the first release. New tables come at the end.
+//! that uses none of them has the bytes of 0.1.0. New tables come at the end.
 
 use std::net::Ipv4Addr;
 use std::ops::Bound;
@@ -168,7 +168,7 @@ impl State {
         })
     }
 
-    /// Some node has tasks that look up names. Until then nobody has to hear of services without ports.
+    /// Some node has tasks that look up names. Until then no worker needs to know services without ports.
     pub fn has_routers(&self) -> bool {
         self.networks().any(Network::has_nodes)
     }

@@ -74,7 +74,7 @@ impl<E: Entry> Pages<E> {
 
     /// In order, from a key on.
     pub fn from(&self, key: E::Key) -> Walk<'_, E> {
-        let Found { page, next, .. } = self.root.page_of(key);
+        let PageSearch { page, next, .. } = self.root.page_of(key);
         let page = &page[page.partition_point(|entry| entry.key() < key)..];
         Walk { table: self, page: page.iter(), next }
     }
@@ -90,7 +90,7 @@ impl<E: Entry> Pages<E> {
         Finder { table: self, page: &[], next: 0 }
     }
 
-    /// Answers what it takes the place of.
+    /// Returns what it takes the place of.
     pub fn insert(&mut self, entry: E) -> Option<E> {
         let latest = self.latest.replace(entry.key());
         match insert(&mut self.root, None, entry, latest) {
@@ -121,11 +121,11 @@ impl<E: Entry> Pages<E> {
 
 impl<E: Entry> Node<E> {
     #[inline]
-    fn page_of(&self, key: E::Key) -> Found<'_, E> {
+    fn page_of(&self, key: E::Key) -> PageSearch<'_, E> {
         let (mut node, mut first, mut next) = (self, None, None);
         loop {
             match node {
-                Node::Page(page) => return Found { page, first, next },
+                Node::Page(page) => return PageSearch { page, first, next },
                 Node::Fork(branches) => {
                     let at = branch_of(branches, key);
                     next = branches.get(at + 1).map(|branch| branch.first).or(next);
@@ -152,7 +152,7 @@ impl<E: Entry> Node<E> {
 }
 
 /// The page where a key is or would be.
-struct Found<'a, E: Entry> {
+struct PageSearch<'a, E: Entry> {
     page: &'a [E],
     /// Its first key, if that is known without a look at it.
     first: Option<E::Key>,
@@ -212,7 +212,7 @@ fn insert<E: Entry>(
     }
 }
 
-/// Puts an item where it belongs. Of a full node it answers the part that is to be a node of its
+/// Puts an item where it belongs. Of a full node it returns the part that is to be a node of its
 /// own, never an empty one: what lies behind the item where items come in order, so that nodes fill up; half of it
 /// elsewhere, so that both have room.
 fn put<T>(items: &mut Vec<T>, at: usize, item: T, run: bool) -> Option<Vec<T>> {
@@ -327,7 +327,7 @@ impl<'a, E: Entry> Iterator for Walk<'a, E> {
         if let Some(entry) = self.page.next() {
             return Some(entry);
         }
-        let Found { page, next, .. } = self.table.root.page_of(self.next?);
+        let PageSearch { page, next, .. } = self.table.root.page_of(self.next?);
         self.page = page.iter();
         self.next = next;
         self.page.next()
@@ -345,7 +345,7 @@ impl<'a, E: Entry> Finder<'a, E> {
     #[inline]
     pub fn get(&mut self, key: E::Key) -> Option<&'a E> {
         if self.page.get(self.next).is_none_or(|entry| entry.key() != key) {
-            let Found { page, first, .. } = self.table.root.page_of(key);
+            let PageSearch { page, first, .. } = self.table.root.page_of(key);
             self.next = place(page, first, key).ok()?;
             self.page = page;
         }

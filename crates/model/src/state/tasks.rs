@@ -222,12 +222,12 @@ struct Traces {
     slot: InSlot,
     node: Option<OnNode>,
     waits: bool,
-    holds: Option<Held>,
+    holds: Option<Reservation>,
 }
 
 /// What a task takes from its node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Held {
+struct Reservation {
     node: NodeId,
     service: ServiceId,
     revision: u32,
@@ -241,7 +241,7 @@ impl Traces {
             slot: InSlot::of(task),
             node: OnNode::of(task),
             waits: task.node.is_none() && !task.status.state.is_terminal(),
-            holds: node.map(|node| Held {
+            holds: node.map(|node| Reservation {
                 node,
                 service: task.service,
                 revision: task.revision,
@@ -337,8 +337,8 @@ impl State {
     }
 
     /// What a task reserves: its revision's reservation. Revisions outlive their tasks, so this
-    /// answers the same when the task is put and when it is taken away.
-    fn reservation(&self, held: Held) -> Resources {
+    /// returns the same when the task is put and when it is taken away.
+    fn reservation(&self, held: Reservation) -> Resources {
         self.service(held.service)
             .and_then(|service| service.task_spec(held.revision))
             .map(|spec| spec.reservations)

@@ -18,7 +18,7 @@ impl State {
         volumes.map(|(name, volume)| (name.as_str(), &volume.0))
     }
 
-    /// Nodes may have heard something of volumes.
+    /// Nodes may have received volumes.
     pub fn has_had_volumes(&self) -> bool {
         self.fourth().is_some()
     }
@@ -158,7 +158,7 @@ impl State {
     }
 }
 
-/// What of a part others have to hear.
+/// What of a part is sent to nodes.
 fn place(part: &Part) -> (NodeId, u64, Option<&Transfer>, Option<&Trouble>, bool) {
     // The last of its data follows once nobody has it any more.
     let is_left = part.is_closed() && !part.is_held();

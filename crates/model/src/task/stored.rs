@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Desired, Details, Extras, Observed, Reason, Task, TaskStatus};
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::seldom::Seldom;
+use crate::sparse::Sparse;
 
 type Generic = [(String, Vec<String>)];
 
@@ -85,7 +85,7 @@ impl<'de> Deserialize<'de> for Task {
             restarts: stored.restarts,
             withdrawn: stored.withdrawn,
             status: stored.status.into_owned(),
-            extras: Seldom::new(Extras {
+            extras: Sparse::new(Extras {
                 not_before_ms: stored.not_before_ms,
                 target: stored.target,
                 beside: stored.beside,
@@ -122,7 +122,7 @@ impl<'de> Deserialize<'de> for TaskStatus {
             started_at_ms: stored.started_at_ms,
             ready: stored.ready,
             readiness: stored.readiness,
-            details: Seldom::new(Details {
+            details: Sparse::new(Details {
                 message: stored.message,
                 error: stored.error,
                 exit_code: stored.exit_code,

@@ -46,7 +46,7 @@ pub struct Trouble {
     pub message: String,
 }
 
-/// What a worker says of a copy that it was told to make.
+/// What a worker reports of a copy that it was asked to make.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
     pub ticket: u64,

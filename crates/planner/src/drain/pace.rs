@@ -14,7 +14,7 @@ use super::{DrainVerdict, must_move};
 use crate::budget::{is_healthy, slots_wanted};
 use crate::now::due;
 use crate::schedule;
-use crate::slots::{Slot, View, is_unplaced};
+use crate::slots::{Slot, StageView, is_unplaced};
 
 /// How long a slot is waited for, from the creation of its task.
 const PATIENCE_MS: u64 = 10 * 60 * 1000;
@@ -35,7 +35,7 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub fn of(view: &View<'_>) -> Self {
+    pub fn of(view: &StageView<'_>) -> Self {
         let state = view.state;
         let (mut filled, mut healthy, mut moving) = (0u32, 0u32, 0u32);
         let mut coming: Option<(u64, u32)> = None;

@@ -1,4 +1,4 @@
-//! A cluster whose agents do at once what they are told.
+//! A cluster whose agents do at once what is assigned to them.
 
 use std::collections::BTreeSet;
 
@@ -101,7 +101,7 @@ impl Simulation {
         true
     }
 
-    /// Every agent that is heard does what it is told; false when there was nothing to do.
+    /// Every connected agent does what is assigned to it; false when there was nothing to do.
     fn act(&mut self) -> bool {
         let ready: Vec<NodeId> = self
             .state

@@ -7,7 +7,7 @@ use super::lanes::beside;
 use super::state;
 use super::survey::{SlotStanding, Survey};
 use crate::now::due;
-use crate::slots::{Steps, View};
+use crate::slots::{StageView, Steps};
 
 /// How the canaries do.
 pub(super) enum Canaries {
@@ -20,7 +20,7 @@ pub(super) enum Canaries {
 }
 
 /// As many canaries as asked for, in slots whose old task runs if there are enough of them.
-pub(super) fn plan(view: &View<'_>, survey: &Survey<'_>, steps: &mut Steps) {
+pub(super) fn plan(view: &StageView<'_>, survey: &Survey<'_>, steps: &mut Steps) {
     match state(view) {
         Some(RolloutState::Running | RolloutState::AwaitingPromotion) => {}
         Some(RolloutState::PausedByUser | RolloutState::Paused | RolloutState::Completed)
@@ -34,7 +34,7 @@ pub(super) fn plan(view: &View<'_>, survey: &Survey<'_>, steps: &mut Steps) {
         .filter(|standing| !standing.must_leave_node(view))
         .filter_map(|standing| Some((standing.slot.holder()?, standing)))
         .collect();
-    candidates.sort_unstable_by_key(|(holder, _)| (!view.up(holder), holder.slot));
+    candidates.sort_unstable_by_key(|(holder, _)| (!view.is_live(holder), holder.slot));
     for (holder, standing) in candidates.into_iter().take(lacking) {
         if !steps.take_room() {
             return;
@@ -43,7 +43,7 @@ pub(super) fn plan(view: &View<'_>, survey: &Survey<'_>, steps: &mut Steps) {
     }
 }
 
-pub(super) fn look(view: &View<'_>, survey: &Survey<'_>) -> Canaries {
+pub(super) fn look(view: &StageView<'_>, survey: &Survey<'_>) -> Canaries {
     let mut good = 0;
     let mut until_ms = 0;
     for standing in canaries(view, survey) {
@@ -65,20 +65,20 @@ pub(super) fn look(view: &View<'_>, survey: &Survey<'_>) -> Canaries {
 }
 
 /// Never more than there are slots to move.
-fn wanted(view: &View<'_>, survey: &Survey<'_>) -> usize {
+fn wanted(view: &StageView<'_>, survey: &Survey<'_>) -> usize {
     let asked = usize::try_from(view.canaries()).unwrap_or(usize::MAX);
     let movable = |s: &&SlotStanding<'_>| s.outdated || is_canary(view, s);
     asked.min(survey.slots.iter().filter(movable).count())
 }
 
 fn canaries<'s, 'a>(
-    view: &'s View<'_>,
+    view: &'s StageView<'_>,
     survey: &'s Survey<'a>,
 ) -> impl Iterator<Item = &'s SlotStanding<'a>> {
     survey.slots.iter().filter(|standing| is_canary(view, standing))
 }
 
 /// The slot has, or had to its last attempt, a task of the new revision.
-pub(super) fn is_canary(view: &View<'_>, standing: &SlotStanding<'_>) -> bool {
+pub(super) fn is_canary(view: &StageView<'_>, standing: &SlotStanding<'_>) -> bool {
     standing.new_task(view).is_some() || standing.is_spent(view)
 }

@@ -4,7 +4,7 @@
 use cluster_model::{Observed, Task};
 
 use super::{moves, unfinished};
-use crate::slots::{Slot, View, age};
+use crate::slots::{Slot, StageView, age};
 
 /// What went wrong in one slot since the rollout began.
 #[derive(Clone, Copy)]
@@ -14,7 +14,7 @@ pub(crate) struct Failure<'a> {
 }
 
 impl<'a> Failure<'a> {
-    pub fn of(view: &View<'_>, slot: &Slot<'a>) -> Option<Self> {
+    pub fn of(view: &StageView<'_>, slot: &Slot<'a>) -> Option<Self> {
         let failed = || slot.tasks().filter(|task| speaks_against(view, task));
         let first = failed().min_by_key(|task| age(task))?;
         let last = failed().max_by_key(|task| age(task))?;
@@ -39,17 +39,17 @@ impl<'a> Failure<'a> {
 }
 
 /// The first failure of a slot, which history has to keep for as long as it counts.
-pub(crate) fn first<'a>(view: &View<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+pub(crate) fn first<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     Failure::of(view, slot).map(|failure| failure.first)
 }
 
 /// Whether a slot whose task ended returns to the revision before: the new one failed in it, and no
 /// slot moves any more.
-pub(crate) fn goes_back(view: &View<'_>, last: &Task) -> bool {
+pub(crate) fn goes_back(view: &StageView<'_>, last: &Task) -> bool {
     !moves(view) && view.fresh_revision() != last.revision && speaks_against(view, last)
 }
 
-fn speaks_against(view: &View<'_>, task: &Task) -> bool {
+fn speaks_against(view: &StageView<'_>, task: &Task) -> bool {
     let Some(rollout) = unfinished(view) else { return false };
     let status = &task.status;
     let ended = match status.state {

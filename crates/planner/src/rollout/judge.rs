@@ -15,7 +15,7 @@ use cluster_model::{Rollout, Task};
 use super::canary::{self, Canaries};
 use super::survey::{SlotStanding, Survey};
 use crate::now::due;
-use crate::slots::{Steps, View};
+use crate::slots::{StageView, Steps};
 
 enum RolloutVerdict {
     Goes,
@@ -27,7 +27,7 @@ enum RolloutVerdict {
     Promoted(String),
 }
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let Some(read) = &view.service.rollout else { return };
     match read.state {
         RolloutState::Running | RolloutState::AwaitingPromotion => {}
@@ -71,25 +71,25 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
     write(view, rollout, steps);
 }
 
-fn write(view: &View<'_>, rollout: Rollout, steps: &mut Steps) {
+fn write(view: &StageView<'_>, rollout: Rollout, steps: &mut Steps) {
     if view.service.rollout.as_ref() != Some(&rollout) {
         steps.set_rollout(view, rollout);
     }
 }
 
-fn enter(view: &View<'_>, rollout: &mut Rollout, state: RolloutState, why: String) {
+fn enter(view: &StageView<'_>, rollout: &mut Rollout, state: RolloutState, why: String) {
     rollout.state = state;
     rollout.since_ms = view.now_ms;
     rollout.message = why.into();
 }
 
-fn pause(view: &View<'_>, rollout: &mut Rollout, why: String) {
+fn pause(view: &StageView<'_>, rollout: &mut Rollout, why: String) {
     enter(view, rollout, RolloutState::Paused, why);
 }
 
 /// Back to where an update came from; what cannot go back pauses, so a rollback that fails never
 /// goes round in circles.
-fn give_up(view: &View<'_>, mut rollout: Rollout, why: String, steps: &mut Steps) {
+fn give_up(view: &StageView<'_>, mut rollout: Rollout, why: String, steps: &mut Steps) {
     let kept = view.service.revisions.contains_key(&rollout.from);
     if rollout.kind == RolloutKind::Update && kept {
         steps.roll_back(view, Arc::from(why));
@@ -100,7 +100,7 @@ fn give_up(view: &View<'_>, mut rollout: Rollout, why: String, steps: &mut Steps
 }
 
 /// Slots that run the new revision. A rollback finds some that always did.
-fn done(view: &View<'_>, survey: &Survey<'_>, rollout: &Rollout) -> u32 {
+fn done(view: &StageView<'_>, survey: &Survey<'_>, rollout: &Rollout) -> u32 {
     let new = |task: &Task| match rollout.kind {
         RolloutKind::Update => true,
         RolloutKind::Rollback => task.created_at_ms >= rollout.started_at_ms,
@@ -112,7 +112,7 @@ fn done(view: &View<'_>, survey: &Survey<'_>, rollout: &Rollout) -> u32 {
 }
 
 fn verdict(
-    view: &View<'_>,
+    view: &StageView<'_>,
     survey: &Survey<'_>,
     rollout: &Rollout,
     steps: &mut Steps,
@@ -160,10 +160,10 @@ enum Completion {
 }
 
 /// Every slot has moved, and what came up has stayed up. Slots that failed were weighed before.
-fn completion(view: &View<'_>, survey: &Survey<'_>) -> Completion {
+fn completion(view: &StageView<'_>, survey: &Survey<'_>) -> Completion {
     let mut until_ms = 0;
     for standing in &survey.slots {
-        // Whoever runs the same beside the holder is there because that one has to leave its node.
+        // A task that runs the same beside the holder is there because that one has to leave its node.
         let revision = standing.lead.map(|lead| lead.revision);
         let newcomer = standing.slot.newcomer().filter(|new| Some(new.revision) != revision);
         if standing.outdated || newcomer.is_some() {
@@ -192,7 +192,7 @@ fn completed(survey: &Survey<'_>, rollout: &Rollout) -> String {
     }
 }
 
-fn good_canaries(view: &View<'_>, rollout: &Rollout, count: u32) -> RolloutVerdict {
+fn good_canaries(view: &StageView<'_>, rollout: &Rollout, count: u32) -> RolloutVerdict {
     let told = |word: &str| match count {
         1 => format!("1 canary {word}"),
         _ => format!("{count} canaries {word}"),

@@ -9,7 +9,7 @@ use cluster_model::{Desired, NewTask, Reason, Task};
 use super::survey::{SlotStanding, Survey, worth_keeping};
 use super::{canary, moves, runs_beside, takes_leaving};
 use crate::now::due;
-use crate::slots::{Slot, Steps, View};
+use crate::slots::{Slot, StageView, Steps};
 use crate::{Note, volumes};
 
 enum Lane {
@@ -18,7 +18,7 @@ enum Lane {
     Taken,
 }
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let outdated = |slot: &Slot<'_>| slot.lead().is_some_and(|lead| view.is_outdated(lead));
     if view.service.spec.mode.is_job() || !view.slots.iter().any(|slot| outdated(&slot)) {
         return;
@@ -44,7 +44,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
     }
     let mut next: Vec<(&Task, &SlotStanding<'_>)> =
         waiting.into_iter().filter_map(|standing| Some((standing.lead?, standing))).collect();
-    next.sort_unstable_by_key(|(lead, _)| (view.up(lead), lead.slot));
+    next.sort_unstable_by_key(|(lead, _)| (view.is_live(lead), lead.slot));
     let free = free_lanes(view, survey, !next.is_empty(), steps);
     for (lead, standing) in next.into_iter().take(free) {
         if !steps.take_room() {
@@ -59,7 +59,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
 }
 
 /// The slot has not begun to move, or may begin again.
-fn may_begin(view: &View<'_>, standing: &SlotStanding<'_>) -> bool {
+fn may_begin(view: &StageView<'_>, standing: &SlotStanding<'_>) -> bool {
     if standing.slot.newcomer().is_some() || standing.slot.ended_newcomer().is_some() {
         return false;
     }
@@ -76,7 +76,12 @@ fn may_begin(view: &View<'_>, standing: &SlotStanding<'_>) -> bool {
 }
 
 /// Lanes that are free now. When somebody waits for one: says when the next is, or for which slot.
-fn free_lanes(view: &View<'_>, survey: &Survey<'_>, awaited: bool, steps: &mut Steps) -> usize {
+fn free_lanes(
+    view: &StageView<'_>,
+    survey: &Survey<'_>,
+    awaited: bool,
+    steps: &mut Steps,
+) -> usize {
     let parallelism = view.service.update_policy().parallelism.of(survey.count());
     let lanes = match usize::try_from(parallelism).unwrap_or(usize::MAX) {
         0 => usize::MAX,
@@ -98,7 +103,7 @@ fn free_lanes(view: &View<'_>, survey: &Survey<'_>, awaited: bool, steps: &mut S
     lanes.saturating_sub(taken)
 }
 
-fn lane(view: &View<'_>, survey: &Survey<'_>, standing: &SlotStanding<'_>) -> Lane {
+fn lane(view: &StageView<'_>, survey: &Survey<'_>, standing: &SlotStanding<'_>) -> Lane {
     let delay_ms = view.service.update_policy().delay_ms;
     let until =
         |begun_ms, span_ms| due(view.now_ms, begun_ms, span_ms).map_or(Lane::Free, Lane::Until);
@@ -114,7 +119,7 @@ fn lane(view: &View<'_>, survey: &Survey<'_>, standing: &SlotStanding<'_>) -> La
     }
 }
 
-fn stop_first(view: &View<'_>, lead: &Task, reason: Reason, steps: &mut Steps) {
+fn stop_first(view: &StageView<'_>, lead: &Task, reason: Reason, steps: &mut Steps) {
     steps.set(lead, Desired::Shutdown, Reason::Update);
     let alive = view.state.tasks_of_slot(lead.service, lead.slot).any(Task::holds_resources);
     let desired = if alive { Desired::Ready } else { Desired::Running };
@@ -123,7 +128,7 @@ fn stop_first(view: &View<'_>, lead: &Task, reason: Reason, steps: &mut Steps) {
 }
 
 /// A task of the new revision beside the one that fills the slot.
-pub(super) fn beside(view: &View<'_>, slot: &Slot<'_>, holder: &Task, steps: &mut Steps) {
+pub(super) fn beside(view: &StageView<'_>, slot: &Slot<'_>, holder: &Task, steps: &mut Steps) {
     let alive = !runs_beside(view) || slot.any_alive(Some(holder.id));
     let task = NewTask {
         desired: if alive { Desired::Ready } else { Desired::Running },

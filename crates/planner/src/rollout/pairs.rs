@@ -12,7 +12,7 @@ use cluster_model::{Desired, Reason, Task};
 use super::survey::worth_keeping;
 use super::{is_due, moves, room, runs_beside, takes_leaving, unfinished, wants_beside};
 use crate::now::due;
-use crate::slots::{Slot, Steps, View, is_unplaced};
+use crate::slots::{Slot, StageView, Steps, is_unplaced};
 use crate::{drain, restart};
 
 enum Fate {
@@ -28,7 +28,7 @@ enum Fate {
     Withdraw,
 }
 
-pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
+pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let mut cramped = Vec::new();
     for slot in view.slots.iter() {
         let (Some(old), Some(new)) = (slot.holder(), slot.newcomer()) else { continue };
@@ -53,7 +53,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
             Fate::Withdraw => steps.set(new, Desired::Shutdown, Reason::Withdrawn),
         }
     }
-    // Where stop-first was asked for there is nothing to tell.
+    // Where stop-first was asked for there is nothing to report.
     let told_of = unfinished(view).filter(|_| !cramped.is_empty() && runs_beside(view));
     if let Some(rollout) = told_of {
         let mut rollout = rollout.clone();
@@ -64,7 +64,7 @@ pub(crate) fn plan(view: &View<'_>, steps: &mut Steps) {
 
 /// The newcomer is there because the old one has to leave its node, and when it takes over is the drain's
 /// to say; or because somebody needs it on that node.
-fn fate_of_same(view: &View<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
+fn fate_of_same(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
     if leaves(view, new) {
         return Fate::Withdraw;
     }
@@ -84,11 +84,11 @@ fn fate_of_same(view: &View<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fat
     hope.map_or(Fate::Withdraw, Fate::WaitUntil)
 }
 
-fn leaves(view: &View<'_>, task: &Task) -> bool {
+fn leaves(view: &StageView<'_>, task: &Task) -> bool {
     drain::must_move(view.state, view.service, task).is_some()
 }
 
-fn fate(view: &View<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
+fn fate(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
     let canary = view.canaries() > 0;
     // There is nothing to keep.
     let lone = !worth_keeping(view, old) && !view.is_outdated(new);
@@ -105,10 +105,10 @@ fn fate(view: &View<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
     if new.serves() && !canary {
         let settle_ms = view.survey().settle_ms;
         let settled =
-            due(view.now_ms, new.status.started_at_ms, settle_ms).filter(|_| view.up(old));
+            due(view.now_ms, new.status.started_at_ms, settle_ms).filter(|_| view.is_live(old));
         return settled.map_or(Fate::HandOver, Fate::WaitUntil);
     }
-    if !view.up(new) && !wants_beside(view, slot, old) {
+    if !view.is_live(new) && !wants_beside(view, slot, old) {
         return Fate::Withdraw;
     }
     if let Some(at_ms) = restart::waits_until(view.state, new, view.now_ms) {

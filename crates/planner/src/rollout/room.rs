@@ -6,9 +6,9 @@
 use cluster_model::Task;
 use cluster_model::fit::{self, Seeker, Supposed};
 
-use crate::slots::View;
+use crate::slots::StageView;
 
-pub(super) fn is_all_that_lacks(view: &View<'_>, old: &Task, new: &Task) -> bool {
+pub(super) fn is_all_that_lacks(view: &StageView<'_>, old: &Task, new: &Task) -> bool {
     let node = old.node.and_then(|node| view.state.node(node));
     let (Some(node), Some(spec)) = (node, view.service.rules_of(new.revision)) else {
         return false;

@@ -4,7 +4,7 @@ use cluster_model::{Reason, Task};
 
 use super::failure::Failure;
 use crate::now::due;
-use crate::slots::{Slot, View, is_unplaced};
+use crate::slots::{Slot, StageView, is_unplaced};
 use crate::{drain, global};
 
 /// How long tasks of a revision that never ran before must have run before it is given to more.
@@ -27,13 +27,13 @@ pub(crate) struct SlotStanding<'a> {
     /// The task that is what the service asks for: the lead, or the one beside it. It may have ended
     /// without being followed yet.
     pub current: Option<&'a Task>,
-    /// The current task serves, on a node that is heard.
+    /// The current task serves, on a node that is not down.
     pub healthy: bool,
     pub failure: Option<Failure<'a>>,
 }
 
 impl<'a> Survey<'a> {
-    pub fn of(view: &View<'a>) -> Self {
+    pub fn of(view: &StageView<'a>) -> Self {
         let slots: Vec<SlotStanding<'a>> = view
             .slots
             .iter()
@@ -64,7 +64,7 @@ impl<'a> Survey<'a> {
 }
 
 impl<'a> SlotStanding<'a> {
-    fn of(view: &View<'a>, slot: Slot<'a>) -> Self {
+    fn of(view: &StageView<'a>, slot: Slot<'a>) -> Self {
         let lead = slot.lead();
         let outdated = lead.is_some_and(|lead| view.is_outdated(lead));
         let beside = || slot.newcomer().or_else(|| slot.ended_newcomer());
@@ -78,12 +78,12 @@ impl<'a> SlotStanding<'a> {
 
     /// The task that the move to the present revision gave the slot. One of an older revision that
     /// is as good as the present one was there before.
-    pub fn new_task(&self, view: &View<'_>) -> Option<&'a Task> {
+    pub fn new_task(&self, view: &StageView<'_>) -> Option<&'a Task> {
         self.current.filter(|task| self.outdated || task.revision == view.service.revision)
     }
 
     /// The present revision has no attempt left in this slot.
-    pub fn is_spent(&self, view: &View<'_>) -> bool {
+    pub fn is_spent(&self, view: &StageView<'_>) -> bool {
         is_spent(view, &self.slot)
     }
 
@@ -108,30 +108,30 @@ impl<'a> SlotStanding<'a> {
     }
 
     /// Its holder is another stage's to move first.
-    pub fn must_leave_node(&self, view: &View<'_>) -> bool {
+    pub fn must_leave_node(&self, view: &StageView<'_>) -> bool {
         self.lead.is_some_and(|lead| drain::must_move(view.state, view.service, lead).is_some())
     }
 }
 
 /// See [`SlotStanding::is_spent`].
-pub(super) fn is_spent(view: &View<'_>, slot: &Slot<'_>) -> bool {
+pub(super) fn is_spent(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
     let since_ms = view.service.rollout.as_ref().map_or(0, |rollout| rollout.started_at_ms);
     slot.exhausted().is_some_and(|spent| {
         spent.revision == view.service.revision && spent.created_at_ms >= since_ms
     })
 }
 
-/// The task runs, or is about to as far as anybody can tell.
-pub(super) fn worth_keeping(view: &View<'_>, task: &Task) -> bool {
+/// The task runs, or is about to as far as is known.
+pub(super) fn worth_keeping(view: &StageView<'_>, task: &Task) -> bool {
     if view.silent_node(task).is_some() {
         // Beside what may run on unheard there would be two.
         return false;
     }
-    view.up(task) || (task.fills_slot() && task.restarts == 0 && !is_unplaced(task))
+    view.is_live(task) || (task.fills_slot() && task.restarts == 0 && !is_unplaced(task))
 }
 
 /// A task of the present revision that ran, or has been up, for so long.
-fn has_run(view: &View<'_>, task: &Task, span_ms: u64) -> bool {
+fn has_run(view: &StageView<'_>, task: &Task, span_ms: u64) -> bool {
     let status = &task.status;
     let long = if status.state.is_terminal() {
         status.at_ms.saturating_sub(status.started_at_ms) >= span_ms

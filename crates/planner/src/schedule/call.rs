@@ -15,7 +15,7 @@ use crate::budget::is_healthy;
 use crate::drain;
 
 impl<'a> Placer<'a> {
-    /// Answers what the task says meanwhile.
+    /// Returns what the task says meanwhile.
     pub(super) fn call(&mut self, group: &Group<'a>, task: &'a Task) -> Option<String> {
         let name = group.spec.container.options.network_owner()?;
         let state = self.draft.state();

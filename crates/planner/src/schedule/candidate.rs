@@ -106,7 +106,7 @@ impl<'a> Candidate<'a> {
         self.tasks = self.tasks.saturating_sub(1);
     }
 
-    /// After tasks here were told to stop.
+    /// After tasks here were asked to stop.
     pub fn refresh(&mut self, usage: Usage) {
         self.leaving = usage.leaving;
         self.leaving_tasks = usage.leaving_tasks;

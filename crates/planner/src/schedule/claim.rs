@@ -11,7 +11,7 @@ const NAMED_MAX: usize = 3;
 
 impl<'a> Placer<'a> {
     /// Keeps room for a task on a node that has it once what is being stopped there has ended.
-    /// Answers what the task says meanwhile. Nodes where tasks were preempted come first.
+    /// Returns what the task says meanwhile. Nodes where tasks were preempted come first.
     pub(super) fn claim(&mut self, group: &Group<'a>, task: &'a Task) -> Option<String> {
         let state = self.draft.state();
         let seeker = group.seeker(task);

@@ -44,7 +44,7 @@ pub(super) struct Failures(BTreeMap<NodeId, u32>);
 impl Failures {
     pub fn note(&mut self, task: &Task, revision: u32, now_ms: u64) {
         let failed = matches!(task.status.state, Observed::Failed | Observed::Rejected);
-        // The end is told by the agent's clock, which may be wrong, but no task ends before it was
+        // The end is reported by the agent's clock, which may be wrong, but no task ends before it was
         // made nor in the future.
         let ended_at_ms = task.status.at_ms.min(now_ms).max(task.created_at_ms);
         let recent = due(now_ms, ended_at_ms, MEMORY_MS).is_some();

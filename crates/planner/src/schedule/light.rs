@@ -43,7 +43,7 @@ impl Default for Looks {
     }
 }
 
-/// Only the number of tasks tells the group's good nodes from its better ones.
+/// Only the number of tasks separates the group's good nodes from its better ones.
 pub(super) fn suits(state: &State, group: &Group<'_>) -> bool {
     let placement = &group.spec.placement;
     let small = |service: &Service| service.spec.replicas() <= REPLICAS_MAX;
@@ -137,12 +137,12 @@ type Crowd = BTreeMap<NodeId, u32>;
 enum First {
     Is(Seen),
     None,
-    /// It takes too many looks to tell.
+    /// It takes too many looks to decide.
     TooFar,
 }
 
 impl<'a> Placer<'a> {
-    /// Places the first tasks of a group; answers how many. The next one, if there is one, needs a look
+    /// Places the first tasks of a group; returns how many. The next one, if there is one, needs a look
     /// at all nodes.
     pub(super) fn place_lightly(&mut self, group: &Group<'a>) -> usize {
         let mut crowd = Crowd::new();

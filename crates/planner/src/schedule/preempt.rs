@@ -76,7 +76,7 @@ impl Preemption {
 }
 
 impl<'a> Placer<'a> {
-    /// Makes room for one task. Answers what it says meanwhile.
+    /// Makes room for one task. Returns what it says meanwhile.
     pub(super) fn preempt(
         &mut self,
         group: &Group<'a>,
@@ -273,7 +273,7 @@ impl Trial<'_, '_> {
                 *left = left.saturating_sub(1);
             }
         }
-        // Spares whoever is not needed after all, those of high priority and the large ones first.
+        // Spares tasks that are not needed after all, those of high priority and the large ones first.
         chosen.sort_by_key(|at| Reverse((self.lower[*at].priority, self.size(*at), *at)));
         let mut place = 0;
         while place < chosen.len() {

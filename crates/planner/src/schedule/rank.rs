@@ -176,7 +176,7 @@ pub(super) fn strategy(state: &State, spec: &TaskSpec) -> Strategy {
     spec.placement.strategy.unwrap_or_else(cluster)
 }
 
-/// What a service's tasks that are over tell.
+/// What follows from a service's ended tasks.
 pub(super) struct Past {
     /// Nodes that go last.
     pub failing: Vec<NodeId>,
@@ -184,7 +184,7 @@ pub(super) struct Past {
     pub history: bool,
 }
 
-/// Looks at the tasks of a group's service: `on` hears the node of each that fills its slot, but for those
+/// Looks at the tasks of a group's service: `on` receives the node of each that fills its slot, but for those
 /// that make way for the group's.
 pub(super) fn siblings(
     state: &State,

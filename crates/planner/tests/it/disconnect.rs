@@ -2,7 +2,7 @@
 
 use cluster_model::spec::Disconnect;
 use cluster_model::{Command, Desired, NodeId, Observed, Reason, ServiceId};
-use cluster_planner::{Held, explain};
+use cluster_planner::{SilentTasks, explain};
 
 use crate::world::{LEASE_MS, World, spec};
 
@@ -45,7 +45,7 @@ fn wait_never_replaces_and_says_so() {
     world.advance(24 * 3600 * 1000);
     world.settle();
     let waiting = world.holders(id).into_iter().find(|t| t.node == Some(NodeId(2))).expect("waits");
-    let why = Held::of(&world.state, world.now_ms).why(waiting).expect("says why");
+    let why = SilentTasks::of(&world.state, world.now_ms).why(waiting).expect("says why");
     assert_eq!(why, "node node-2 is down; waits for it (--on-disconnect wait)");
     assert_eq!(explain::task(&world.state, waiting.id, world.now_ms).verdict, why);
     world.cut.clear();
@@ -53,7 +53,7 @@ fn wait_never_replaces_and_says_so() {
     let after: Vec<_> = world.tasks(id).iter().map(|task| task.id).collect();
     assert_eq!(before, after, "it ran on");
     assert!(world.tasks(id).iter().all(|task| task.serves()));
-    let held = Held::of(&world.state, world.now_ms);
+    let held = SilentTasks::of(&world.state, world.now_ms);
     assert!(world.tasks(id).iter().all(|task| held.why(task).is_none()));
 }
 

@@ -29,7 +29,7 @@ pub enum Fault {
         node: u64,
         rack: bool,
     },
-    /// A running container of a node that is heard ends.
+    /// A running container of a node that is not down ends.
     Exit {
         pick: usize,
         state: Observed,

@@ -1,4 +1,4 @@
-//! A cluster in miniature: one state, agents that do what they are told, and a clock that moves
+//! A cluster in miniature: one state, agents that do what is assigned to them, and a clock that moves
 //! when asked. Every write goes through `World::apply`, which checks the invariants.
 
 mod agents;

@@ -3,7 +3,7 @@
 use cluster_model::{Observed, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
-use cluster_planner::Held;
+use cluster_planner::SilentTasks;
 use cluster_wire::dispatch::NOTHING_LISTENS;
 use cluster_wire::{Code, Failure, object};
 
@@ -50,12 +50,12 @@ pub async fn list_tasks(
 /// Shows tasks of one view, with why those of silent nodes are not replaced and others do not begin.
 pub struct Shown<'a> {
     state: &'a State,
-    held: Held<'a>,
+    held: SilentTasks<'a>,
 }
 
 impl<'a> Shown<'a> {
     pub fn of(state: &'a State, now_ms: u64) -> Self {
-        Self { state, held: Held::of(state, now_ms) }
+        Self { state, held: SilentTasks::of(state, now_ms) }
     }
 
     pub fn task(&self, task: &Task) -> types::Task {

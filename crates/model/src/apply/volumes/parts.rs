@@ -144,7 +144,7 @@ fn may_have_written(task: &Task, before: Observed) -> bool {
             Observed::Failed => (Observed::Ready..=Observed::Running).contains(&before),
             // Until its health check succeeds a container that runs is said to be starting.
             Observed::Shutdown => before == Observed::Starting,
-            // Nobody heard how far it came.
+            // How far it came was never reported.
             Observed::Lost => before >= Observed::Ready,
             _ => false,
         }

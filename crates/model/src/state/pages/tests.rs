@@ -50,7 +50,7 @@ fn items(map: &Map) -> Vec<Item> {
     map.iter().map(|(key, value)| Item(*key, *value)).collect()
 }
 
-/// Answers how high it is.
+/// Returns how high it is.
 fn check(node: &Node<Item>, is_root: bool) -> usize {
     assert!(is_root || node.len() > 0, "an empty node");
     match node {

@@ -6,13 +6,17 @@ use cluster_model::{Desired, Rollout};
 
 use super::super::canary;
 use super::super::survey::{SlotStanding, Survey};
-use crate::slots::{Slot, Steps, View};
+use crate::slots::{Slot, StageView, Steps};
 
 /// Attempts after which a revision that never ran is given up: half the slots, within these.
 const BREAKER: (u32, u32) = (3, 200);
 
 /// More slots failed than the policy allows.
-pub(super) fn too_many(view: &View<'_>, survey: &Survey<'_>, rollout: &Rollout) -> Option<String> {
+pub(super) fn too_many(
+    view: &StageView<'_>,
+    survey: &Survey<'_>,
+    rollout: &Rollout,
+) -> Option<String> {
     let policy = view.service.update_policy();
     let share = u64::from(rollout.failures) * u64::from(PPM);
     let allowed = u64::from(rollout.total) * u64::from(policy.max_failure_ratio_ppm);
@@ -41,7 +45,7 @@ pub(super) fn never_ran(survey: &Survey<'_>, rollout: &Rollout) -> Option<String
 
 /// Something is to be done, and nothing has come up for too long or ever will.
 pub(super) fn stuck(
-    view: &View<'_>,
+    view: &StageView<'_>,
     survey: &Survey<'_>,
     rollout: &Rollout,
     steps: &mut Steps,
@@ -84,7 +88,7 @@ pub(super) fn stuck(
 /// What keeps the rollout, in words.
 fn hindrance(survey: &Survey<'_>) -> String {
     let begun = || survey.slots.iter().filter(|s| !s.healthy && s.current.is_some());
-    // A task that failed before has its failure to tell, not that it waits for the next attempt.
+    // A task that failed before reports its failure, not that it waits for the next attempt.
     let fresh = begun().filter(|standing| standing.failure.is_none());
     let waiting = fresh.filter_map(|standing| standing.current).find_map(|task| {
         let why = task.status.details.message.as_ref()?;

@@ -32,7 +32,7 @@ impl World {
         spec.is_some_and(|spec| spec.container.image == image)
     }
 
-    /// One step of the agent of a node. Answers whether it had anything to say.
+    /// One step of the agent of a node. Returns whether it had anything to say.
     pub fn agent(&mut self, id: NodeId) -> bool {
         if self.cut.contains(&id) {
             return false;

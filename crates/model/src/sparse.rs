@@ -11,9 +11,9 @@ pub trait Absent: PartialEq + Clone + 'static {
 
 /// A part that is mostly absent, and takes a pointer then. It reads as [`Absent::ABSENT`]. Copies share it.
 #[derive(Clone)]
-pub struct Seldom<T>(Option<Arc<T>>);
+pub struct Sparse<T>(Option<Arc<T>>);
 
-impl<T: Absent> Seldom<T> {
+impl<T: Absent> Sparse<T> {
     pub fn new(value: T) -> Self {
         Self((value != *T::ABSENT).then(|| Arc::new(value)))
     }
@@ -40,13 +40,13 @@ impl<T: Absent> Seldom<T> {
     }
 }
 
-impl<T> Default for Seldom<T> {
+impl<T> Default for Sparse<T> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<T: Absent> Deref for Seldom<T> {
+impl<T: Absent> Deref for Sparse<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -55,15 +55,15 @@ impl<T: Absent> Deref for Seldom<T> {
 }
 
 // Absent has one form, so parts are equal when what is there is.
-impl<T: PartialEq> PartialEq for Seldom<T> {
+impl<T: PartialEq> PartialEq for Sparse<T> {
     fn eq(&self, other: &Self) -> bool {
         self.0 == other.0
     }
 }
 
-impl<T: Eq> Eq for Seldom<T> {}
+impl<T: Eq> Eq for Sparse<T> {}
 
-impl<T: Absent + fmt::Debug> fmt::Debug for Seldom<T> {
+impl<T: Absent + fmt::Debug> fmt::Debug for Sparse<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)
     }
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn a_copy_stays_as_it_was() {
-        let mut part = Seldom::new(7u8);
+        let mut part = Sparse::new(7u8);
         let copy = part.clone();
         part.edit(|value| *value = 8);
         assert_eq!((*part, *copy), (8, 7));
@@ -87,10 +87,10 @@ mod tests {
 
     #[test]
     fn what_is_absent_has_one_form() {
-        let mut part = Seldom::new(0u8);
-        assert!(part.is_absent() && part == Seldom::default());
+        let mut part = Sparse::new(0u8);
+        assert!(part.is_absent() && part == Sparse::default());
         part.edit(|value| *value = 7);
-        assert_eq!((*part, part == Seldom::new(7)), (7, true));
+        assert_eq!((*part, part == Sparse::new(7)), (7, true));
         part.edit(|value| *value = 0);
         assert!(part.is_absent() && *part == 0);
     }
