@@ -28,7 +28,7 @@ mod templates;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;
 

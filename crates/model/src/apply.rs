@@ -3,7 +3,6 @@
 //! It re-checks everything the proposer relied on: proposals are made from an older view and may be
 //! stale. A refused command changes nothing; a plan is checked step by step.
 
-mod files;
 mod job;
 mod managers;
 mod network;
@@ -11,6 +10,7 @@ mod plan;
 mod queue;
 mod registry;
 mod rollout;
+mod secrets;
 mod security;
 mod service;
 mod users;
@@ -23,9 +23,9 @@ use crate::mutants::{Mutant, clock_skew, is};
 
 use crate::cluster::Cluster;
 use crate::command::{Command, Refusal, Reply, StatusReport};
-use crate::files::StoredFile;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::node::{Node, NodeDescription, NodeSpec, NodeState};
+use crate::secrets::StoredFile;
 use crate::sparse::Sparse;
 use crate::spec::Strategy;
 use crate::state::State;

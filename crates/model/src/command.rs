@@ -12,12 +12,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, Manager, Secret, Upkeep};
-use crate::files::{Content, FileKind};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::network::{NetworkSpec, Range};
 use crate::node::{NodeDescription, NodeSpec};
 use crate::queue::Dependency;
 use crate::registry::Credentials;
+use crate::secrets::{Content, FileKind};
 use crate::security::Secure;
 use crate::service::{JobOutcome, Rollout};
 use crate::spec::{ServiceSpec, Strategy};

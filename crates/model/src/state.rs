@@ -3,12 +3,12 @@
 //! Tables are persistent maps, so a clone is a consistent view that costs next to nothing, and all
 //! iteration is in key order.
 
-mod files;
 mod newer;
 mod pages;
 mod queue;
 mod read;
 mod roles;
+mod secrets;
 mod tasks;
 mod users;
 mod volumes;

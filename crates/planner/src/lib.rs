@@ -10,7 +10,7 @@
 //! leader that plans from the same state comes to the same decisions.
 
 mod budget;
-pub mod certs;
+pub mod ca_rotation;
 pub mod checks;
 pub mod cron;
 mod draft;

@@ -6,7 +6,7 @@ use cluster_model::{Desired, Observed, Service, StatusReport, Task};
 use cluster_pb::dispatcher::v1 as pb;
 
 use crate::DecodeError;
-use crate::held::Held;
+use crate::held::HeldTask;
 use crate::spec::{refuse, task_spec_to_pb};
 
 /// So begins what a worker says of a task, before its ports, until somebody in it takes connections.
@@ -15,7 +15,12 @@ pub const NOTHING_LISTENS: &str = "nothing listens on port ";
 const TEXT_MAX: usize = 512;
 
 /// A task as its worker has to see it. `with_spec` is false when the worker holds the task's spec already.
-pub fn assignment(service: &Service, task: &Task, held: &Held, with_spec: bool) -> pb::Assignment {
+pub fn assignment(
+    service: &Service,
+    task: &Task,
+    held: &HeldTask,
+    with_spec: bool,
+) -> pb::Assignment {
     let spec = service.task_spec(task.revision).filter(|_| with_spec);
     pb::Assignment {
         task_id: task.id.to_string(),

@@ -13,7 +13,7 @@ use crate::spec::refuse;
 
 /// What may change in the assignment of a task. The rest stays as long as the task does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct HeldTask {
     pub service: ServiceId,
     pub revision: u32,
     pub desired: Desired,
@@ -22,7 +22,7 @@ pub struct Held {
     pub stop_after_ms: u64,
 }
 
-impl Held {
+impl HeldTask {
     /// As the worker has to see the task.
     pub fn of(service: &Service, task: &Task) -> Self {
         // What is over for the managers must not run: a node that was given up may still run it.
@@ -63,7 +63,7 @@ pub fn published_targets(service: &Service) -> impl Iterator<Item = u16> {
 }
 
 /// SHA-256 of them, the same wherever they are equal. They come by id, each once.
-pub fn digest(all: impl IntoIterator<Item = (TaskId, impl Borrow<Held>)>) -> Vec<u8> {
+pub fn digest(all: impl IntoIterator<Item = (TaskId, impl Borrow<HeldTask>)>) -> Vec<u8> {
     let mut hasher = Sha256::new();
     for (task, held) in all {
         let held = held.borrow();
@@ -87,8 +87,8 @@ pub fn digest(all: impl IntoIterator<Item = (TaskId, impl Borrow<Held>)>) -> Vec
 mod tests {
     use super::*;
 
-    fn held() -> Held {
-        Held {
+    fn held() -> HeldTask {
+        HeldTask {
             service: ServiceId(1),
             revision: 2,
             desired: Desired::Running,
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn whatever_changes_shows() {
-        let changes: [fn(&mut Held); 6] = [
+        let changes: [fn(&mut HeldTask); 6] = [
             |held| held.service = ServiceId(9),
             |held| held.revision = 9,
             |held| held.desired = Desired::Shutdown,
@@ -108,7 +108,7 @@ mod tests {
             |held| held.target_ports.push(443),
             |held| held.stop_after_ms = 9,
         ];
-        let of = |held: &Held| digest([(TaskId(1), held)]);
+        let of = |held: &HeldTask| digest([(TaskId(1), held)]);
         for change in changes {
             let mut changed = held();
             change(&mut changed);

@@ -22,7 +22,7 @@ use cluster_model::{Desired, ServiceId, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::DecodeError;
 use cluster_wire::dispatch::desired_from_str;
-use cluster_wire::held::{self, Held};
+use cluster_wire::held::{self, HeldTask};
 use cluster_wire::spec::task_spec_from_pb;
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +107,7 @@ impl Table {
     /// Shows a manager what it need not send again.
     pub fn digest(&self) -> Vec<u8> {
         held::digest(self.tasks.values().map(|assignment| {
-            let held = Held {
+            let held = HeldTask {
                 service: assignment.service,
                 revision: assignment.revision,
                 desired: assignment.desired,

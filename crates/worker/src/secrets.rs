@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 
 use cluster_daemon::lock;
-use cluster_model::files::{Content, FileKind, FileUse};
+use cluster_model::secrets::{Content, FileKind, FileUse};
 use cluster_model::{Desired, TaskId};
 use cluster_pb::dispatcher::v1::TaskFile;
 

@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 
 /// A folder with many more files holds data, which belongs in a volume.
 const FILES_MAX: usize = 100;

@@ -5,7 +5,7 @@ mod networks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_model::validate::{self, VOLUME_SIZE_MIN};
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;

@@ -1,6 +1,6 @@
 //! `secrets` and `configs` of a service.
 
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
 
 use super::objects::Objects;

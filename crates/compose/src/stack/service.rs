@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_model::spec::options::HOST_NETWORK;
 use cluster_pb::types::v1 as pb;
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use cluster_model::files::FileKind;
-use cluster_model::files::template::{self, Named};
+use cluster_model::secrets::FileKind;
+use cluster_model::secrets::template::{self, Named};
 use cluster_pb::types::v1 as pb;
 
 use super::{StackService, StoredFile};

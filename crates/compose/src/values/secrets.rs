@@ -92,7 +92,7 @@ fn file(text: &str, kind: FileKind, folder: &str) -> Result<FileUse, String> {
 }
 
 /// The number by which requests name this kind.
-pub fn kind_number(kind: cluster_model::files::FileKind) -> i32 {
+pub fn kind_number(kind: cluster_model::secrets::FileKind) -> i32 {
     cluster_wire::spec::file_kind_to_pb(kind).into()
 }
 

@@ -1,6 +1,6 @@
 //! Placeholders of Docker Swarm, such as `{{.Task.Slot}}`, which the managers fill in for each task.
 
-use cluster_model::files::template::{sample, sample_variable};
+use cluster_model::secrets::template::{sample, sample_variable};
 
 /// The first placeholder in a variable that looks like Docker's but is not filled in. Templates of other programs, such
 /// as log formats, are ignored.

@@ -9,7 +9,7 @@ use clap::Subcommand;
 use cluster_client::Error;
 use cluster_compose::values::label::{Label, label};
 use cluster_compose::values::secrets::{kind_number, version};
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{
     CreateFileRequest, ListFilesRequest, ReadConfigRequest, RemoveFileRequest, StoredFile,
     UpdateFileRequest,

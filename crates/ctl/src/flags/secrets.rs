@@ -5,7 +5,7 @@ use std::io::{IsTerminal as _, Read};
 use std::path::Path;
 
 use cluster_client::Error;
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 
 use crate::output::Printer;
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_model::files::template::{self, TemplateReader};
-use cluster_model::files::{Content, FileUse};
+use cluster_model::secrets::template::{self, TemplateReader};
+use cluster_model::secrets::{Content, FileUse};
 use cluster_model::{Node, NodeId, State, Task, TaskId};
 
 /// A file, its version, and the task that it was made for, if it is a template.

@@ -19,7 +19,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
         }
         let state = context.raft.view().state;
         let now_ms = context.clock.now_ms();
-        let Some(step) = cluster_planner::certs::plan(&state, now_ms) else { continue };
+        let Some(step) = cluster_planner::ca_rotation::plan(&state, now_ms) else { continue };
         match context.propose(Command::Secure(step)).await {
             Ok(_) => {
                 let phase = context.raft.view().state.rotation().map(|known| known.phase.as_str());

@@ -8,7 +8,7 @@ use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 use cluster_wire::error::code_of;
-use cluster_wire::held::{self, Held};
+use cluster_wire::held::{self, HeldTask};
 
 use crate::harness::{Cluster, Known, eventually, spec};
 
@@ -71,7 +71,7 @@ async fn a_worker_is_told_only_what_it_does_not_hold() {
     let tasks = first.run(2).await;
 
     let held = first.heard.assignments.iter().map(|(task, assignment)| {
-        (task.parse::<TaskId>().unwrap(), Held::from_pb(assignment).unwrap())
+        (task.parse::<TaskId>().unwrap(), HeldTask::from_pb(assignment).unwrap())
     });
     worker.held = held::digest(held);
     let mut second = worker.ready(&cluster.managers[0]).await;

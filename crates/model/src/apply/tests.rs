@@ -1,7 +1,6 @@
 //! Unit tests of `apply`: what is refused, what follows from a write.
 
 mod encryption;
-mod files;
 pub(crate) mod fixture;
 mod managers;
 mod networks;
@@ -9,4 +8,5 @@ mod nodes;
 mod plans;
 mod reports;
 mod rollouts;
+mod secrets;
 mod services;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::FileUse;
 use crate::network::DEFAULT;
+use crate::secrets::FileUse;
 
 /// What goes beyond image, command, environment and mounts.
 ///

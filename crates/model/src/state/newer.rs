@@ -11,12 +11,12 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::{State, read};
-use crate::files::{FileKind, StoredFile};
 use crate::id::{NetworkId, NodeId};
 use crate::network::{Holder, Network, Networks, Range};
 use crate::node::NodeState;
 use crate::queue::QueuedChange;
 use crate::registry::Login;
+use crate::secrets::{FileKind, StoredFile};
 use crate::service::Service;
 use crate::spec::TaskSpec;
 use crate::task::Task;

@@ -97,7 +97,7 @@ fn sizes(before: Option<&ContainerSpec>, container: &ContainerSpec) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use crate::files::{FileKind, FileUse};
+    use crate::secrets::{FileKind, FileUse};
     use crate::spec::{Mount, MountKind};
 
     use super::*;

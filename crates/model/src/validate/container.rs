@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{
     DURATION_MAX_MS, ENVIRONMENT_BYTES_MAX, Invalid, LIST_MAX, invalid, labels, name, shown, text,
 };
-use crate::files::template;
+use crate::secrets::template;
 use crate::spec::options::VolumeMount;
 use crate::spec::{ContainerSpec, MountKind};
 

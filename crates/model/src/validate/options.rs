@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::path::{Component, Path};
 
 use super::{Invalid, LIST_MAX, between, invalid, name, shown, text};
-use crate::files::{FileKind, FileUse};
 use crate::network;
+use crate::secrets::{FileKind, FileUse};
 use crate::spec::options::service_with_network;
 use crate::spec::{Attachment, CheckTimes, ContainerOptions, Host, Tmpfs, Ulimit};
 

@@ -1,8 +1,8 @@
 //! The planners against a small world: scripted scenarios and properties under random faults.
 
 mod bounds;
+mod ca_rotation;
 mod canary;
-mod certs;
 mod clocks;
 mod cron;
 mod data;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
-use cluster_model::files::{Content, FileKind, FileUse};
 use cluster_model::queue::{Condition, Dependency, QUEUED_MAX};
+use cluster_model::secrets::{Content, FileKind, FileUse};
 use cluster_model::spec::{FailureAction, Mode, PortSpec, RestartCondition};
 use cluster_model::{
     Command, NodeId, Observed, Refusal, Reply, RolloutState, ServiceId, ServiceSpec, StatusReport,

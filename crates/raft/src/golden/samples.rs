@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use cluster_model::cluster::{Cluster, Manager, Secret, Upkeep};
 use cluster_model::command::{Change, Command, StatusReport, Steer};
-use cluster_model::files::{Content, FileKind};
 use cluster_model::network::{DEFAULT, NetworkSpec};
 use cluster_model::node::{Availability, DrainPolicy, Generic, NodeDescription, NodeSpec};
 use cluster_model::registry::Credentials;
+use cluster_model::secrets::{Content, FileKind};
 use cluster_model::security::{CaPhase, NewCa, Secure};
 use cluster_model::spec::{Resources, Strategy};
 use cluster_model::task::{Observed, Reason};

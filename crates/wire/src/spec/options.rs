@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster_model::files::{FileKind, FileUse};
+use cluster_model::secrets::{FileKind, FileUse};
 use cluster_model::spec::{
     Attachment, CheckTimes, ContainerOptions, EndpointMode, Host, LogOptions, Tmpfs, Ulimit,
 };

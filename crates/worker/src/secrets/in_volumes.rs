@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cluster_model::files::{Content, FileUse};
+use cluster_model::secrets::{Content, FileUse};
 use cluster_model::spec::MountKind;
 
 use super::mounts::enclosing_mount;

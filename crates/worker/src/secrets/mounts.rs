@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::{Path, PathBuf};
 
 use cluster_model::TaskId;
-use cluster_model::files::FileUse;
+use cluster_model::secrets::FileUse;
 use cluster_model::spec::{ContainerSpec, Mount as WantedMount, MountKind};
 use cluster_runtime::Mount;
 use nix::mount::{MsFlags, mount as mount_at};

@@ -9,7 +9,7 @@ use cluster_pb::dispatcher::v1::manager_message::Item as Says;
 use cluster_pb::dispatcher::v1::worker_message::Item as Told;
 use cluster_pb::types::v1 as types;
 use cluster_runtime::{Runtime, State};
-use cluster_wire::held::{self, Held};
+use cluster_wire::held::{self, HeldTask};
 
 use crate::manager::{Manager, SOON};
 use crate::site::{Site, container, id, task};
@@ -249,7 +249,7 @@ async fn a_worker_says_what_it_holds_and_need_not_be_told_again() {
 
 /// Of tasks that were told to run.
 fn digest(numbers: &[u64]) -> Vec<u8> {
-    let held = |number| Held::from_pb(&task(number, "running")).unwrap();
+    let held = |number| HeldTask::from_pb(&task(number, "running")).unwrap();
     held::digest(numbers.iter().map(|number| (TaskId(*number), held(*number))))
 }
 

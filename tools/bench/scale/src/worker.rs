@@ -16,7 +16,7 @@ use cluster_pb::dispatcher::v1::manager_message::Item as Heard;
 use cluster_pb::dispatcher::v1::worker_message::Item as Said;
 use cluster_pb::types::v1::NodeDescription;
 use cluster_wire::dispatch::report_to_pb;
-use cluster_wire::held::{self, Held};
+use cluster_wire::held::{self, HeldTask};
 use rand::Rng as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -64,7 +64,7 @@ pub enum Order {
 }
 
 struct Run {
-    held: Held,
+    held: HeldTask,
     state: Observed,
     /// Ends when it was asked to, else by itself.
     asked: bool,
@@ -246,7 +246,7 @@ impl Worker {
         let mut named = message.full.then(std::collections::HashSet::new);
         for assignment in &message.tasks {
             let Ok(task) = assignment.task_id.parse::<TaskId>() else { continue };
-            let Ok(held) = Held::from_pb(assignment) else { continue };
+            let Ok(held) = HeldTask::from_pb(assignment) else { continue };
             if let Some(named) = &mut named {
                 named.insert(task);
             }

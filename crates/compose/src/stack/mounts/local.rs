@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
 

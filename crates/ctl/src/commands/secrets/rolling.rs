@@ -2,7 +2,7 @@
 
 use cluster_client::Error;
 use cluster_compose::values::secrets::kind_number;
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::UpdateServiceRequest;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1::Service;

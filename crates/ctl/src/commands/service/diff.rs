@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cluster_client::Error;
 use cluster_client::view::TaskSpecView;
-use cluster_model::files::FileUse;
+use cluster_model::secrets::FileUse;
 use cluster_pb::types::v1::Revision;
 use serde::Serialize;
 use serde_json::Value;
@@ -221,7 +221,7 @@ fn flatten(path: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
 
 #[cfg(test)]
 mod tests {
-    use cluster_model::files::FileKind;
+    use cluster_model::secrets::FileKind;
     use cluster_pb::types::v1 as pb;
     use serde_json::json;
 

@@ -6,7 +6,7 @@ use cluster_client::{Client, Error};
 use cluster_compose::stack::{ExternalKind, Stack, StackService, StoredFile};
 use cluster_compose::values::port::written;
 use cluster_compose::values::secrets::kind_number;
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_model::validate;
 use cluster_pb::control::v1::Volume;
 use cluster_pb::types::v1 as pb;

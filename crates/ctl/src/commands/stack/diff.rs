@@ -2,7 +2,7 @@
 
 use cluster_client::Error;
 use cluster_client::view::ServiceView;
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 use serde::Serialize;

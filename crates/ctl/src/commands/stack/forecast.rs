@@ -1,8 +1,8 @@
 //! A deploy as changes that managers can plan without doing them.
 
 use cluster_compose::stack::{ExternalKind, Stack};
-use cluster_model::files::FileKind;
 use cluster_model::network::is_reserved;
+use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;

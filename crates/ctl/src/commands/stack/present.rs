@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cluster_client::{Client, Error};
 use cluster_compose::stack::{ExternalKind, LABEL, Stack, StoredFile as StackFile};
 use cluster_compose::values::secrets::kind_number;
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{
     ListFilesRequest, ListNetworksRequest, ListVolumesRequest, Network, ReadConfigRequest,
     StoredFile, Volume,

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error};
 use cluster_compose::values::secrets::kind_number;
-use cluster_model::files::FileKind;
+use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{
     Network, RemoveFileRequest, RemoveNetworkRequest, RemoveServiceRequest,
 };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::context::Context;
 use cluster_model::command::NewContent;
-use cluster_model::files::{Content, FileKind, FileUse, StoredFile};
+use cluster_model::secrets::{Content, FileKind, FileUse, StoredFile};
 use cluster_model::{Command, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::spec::file_kind_from_pb;

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use cluster_model::files::template;
+use cluster_model::secrets::template;
 use cluster_model::understanding::KNOWS_VOLUMES;
 use cluster_model::{Desired, Service, ServiceId, State, StatusReport, Task, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use cluster_raft::View;
-use cluster_wire::held::{self, Held};
+use cluster_wire::held::{self, HeldTask};
 use cluster_wire::spec::task_spec_to_pb;
 use cluster_wire::{Code, Failure, dispatch as wire};
 use prost::Message as _;
@@ -53,7 +53,7 @@ pub(super) struct Outbound<'a> {
     /// Later ones that tasks here wait for.
     awaited: BTreeSet<u64>,
     /// What the worker knows of its tasks.
-    sent: BTreeMap<TaskId, Held>,
+    sent: BTreeMap<TaskId, HeldTask>,
     /// Specs the worker holds: those of tasks it knows.
     specs: HashSet<Revision>,
     abilities: Abilities,
@@ -304,8 +304,8 @@ impl<'a> Outbound<'a> {
 
     fn is_held(&mut self, state: &State, digest: &[u8]) -> bool {
         let tasks = state.tasks_of_node(self.who.node);
-        let all: BTreeMap<TaskId, Held> = tasks
-            .filter_map(|task| Some((task.id, Held::of(state.service(task.service)?, task))))
+        let all: BTreeMap<TaskId, HeldTask> = tasks
+            .filter_map(|task| Some((task.id, HeldTask::of(state.service(task.service)?, task))))
             .collect();
         if held::digest(all.iter().map(|(id, held)| (*id, held))) != digest {
             return false;
@@ -324,7 +324,7 @@ impl<'a> Outbound<'a> {
             self.refusals.extend(older::refusal(task, self.dispatch.clock.now_ms()));
             return None;
         }
-        let held = Held::of(service, task);
+        let held = HeldTask::of(service, task);
         if self.sent.get(&task.id) == Some(&held) {
             return None;
         }
@@ -353,7 +353,7 @@ impl<'a> Outbound<'a> {
     }
 
     /// Returns whether the worker lacks the spec.
-    fn learn(&mut self, held: &Held) -> bool {
+    fn learn(&mut self, held: &HeldTask) -> bool {
         if held.withdrawn > self.withdrawn {
             self.awaited.insert(held.withdrawn);
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use cluster_model::ServiceId;
 use cluster_model::command::Command;
-use cluster_model::files::{FileKind, FileUse};
 use cluster_model::network::DEFAULT;
+use cluster_model::secrets::{FileKind, FileUse};
 use cluster_model::spec::{
     Affinity, AffinityTarget, Amount, Attachment, Check, CheckTimes, ContainerOptions,
     ContainerSpec, Disconnect, EndpointMode, FailureAction, Health, Host, JobPolicy, LogOptions,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster_model::command::{Change, Command, NewContent, NewVolume, ServiceChange};
-use cluster_model::files::{Content, FileKind};
+use cluster_model::secrets::{Content, FileKind};
 use cluster_model::spec::{
     ContainerOptions, ContainerSpec, Mount, MountKind, ServiceSpec, TaskSpec, VolumeMount,
 };

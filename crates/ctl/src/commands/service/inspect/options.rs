@@ -1,6 +1,6 @@
 //! Container options for people, in the words of the flags that set them.
 
-use cluster_model::files::{FileKind, FileUse};
+use cluster_model::secrets::{FileKind, FileUse};
 use cluster_model::spec::{Attachment, ContainerOptions};
 
 use super::Rows;

@@ -1,4 +1,4 @@
-use cluster_model::files::{FileKind, FileUse};
+use cluster_model::secrets::{FileKind, FileUse};
 use cluster_model::spec::{Attachment, ContainerOptions};
 use cluster_pb::types::v1 as pb;
 

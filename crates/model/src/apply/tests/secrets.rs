@@ -2,9 +2,9 @@
 
 use super::fixture::{Fixture, WEB, new_task, spec};
 use crate::command::{Change, Command, Refusal, Reply};
-use crate::files::template::{TemplateReader, fill};
-use crate::files::{Content, FileKind, FileUse};
 use crate::id::{NodeId, ServiceId, TaskId};
+use crate::secrets::template::{TemplateReader, fill};
+use crate::secrets::{Content, FileKind, FileUse};
 use crate::spec::{Mode, ServiceSpec};
 use crate::task::Desired;
 

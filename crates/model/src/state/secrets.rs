@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::State;
-use crate::files::{FileKind, StoredFile};
+use crate::secrets::{FileKind, StoredFile};
 
 impl State {
     /// In the order of kinds and names.

@@ -64,7 +64,7 @@ proptest! {
                 let (started_at_ms, phase) = (rotation.started_at_ms, rotation.phase);
                 step(&mut state, Secure::ConfirmCa { node, started_at_ms, phase }).unwrap();
             }
-            if plan && let Some(advance) = cluster_planner::certs::plan(&state, 99) {
+            if plan && let Some(advance) = cluster_planner::ca_rotation::plan(&state, 99) {
                 let both = state.trusted_cas();
                 step(&mut state, advance.clone()).unwrap();
                 // A second leader that planned from the same state comes too late.
@@ -74,18 +74,18 @@ proptest! {
         }
         prop_assert!(state.rotation().is_none());
         prop_assert_eq!(state.trusted_cas(), "new");
-        prop_assert_eq!(cluster_planner::certs::plan(&state, 99), None);
+        prop_assert_eq!(cluster_planner::ca_rotation::plan(&state, 99), None);
     }
 }
 
 #[test]
 fn nothing_moves_while_a_node_is_missing() {
     let mut state = world(2);
-    assert_eq!(cluster_planner::certs::plan(&state, 99), None);
+    assert_eq!(cluster_planner::ca_rotation::plan(&state, 99), None);
     for (index, node) in [(2000, MANAGER), (2001, NodeId(100))] {
         let phase = CaPhase::Reissue;
         let confirm = Secure::ConfirmCa { node, started_at_ms: 50, phase };
         apply(&mut state, index, &Command::Secure(confirm)).reply.unwrap();
-        assert_eq!(cluster_planner::certs::plan(&state, 99), None);
+        assert_eq!(cluster_planner::ca_rotation::plan(&state, 99), None);
     }
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::Step;
 use crate::command::{Refusal, Reply};
-use crate::files::{Content, FileKind, FileUse, StoredFile, TOTAL_BYTES_MAX, template};
 use crate::id::ServiceId;
 use crate::queue::QueuedChange;
+use crate::secrets::{Content, FileKind, FileUse, StoredFile, TOTAL_BYTES_MAX, template};
 use crate::service::Service;
 use crate::spec::ServiceSpec;
 use crate::validate::{self, Invalid};
