@@ -200,13 +200,18 @@ fn open_gate(cluster: &Cluster, code: u8) {
     until("the gate runs", SOON, || {
         cluster.running("waits_gate").pop().ok_or("no task".to_owned())
     });
-    // The container may end before this program has.
-    cluster.ctl(&["exec", "waits_gate", "/busybox", "sh", "-c", &line]);
+    // The worker may still be looking for another manager, and the container may end before this program has.
+    until("the gate has ended", SOON, || {
+        let ran = cluster.ctl(&["exec", "waits_gate", "/busybox", "sh", "-c", &line]);
+        if cluster.running("waits_gate").is_empty() { Ok(()) } else { Err(format!("{ran:?}")) }
+    });
 }
 
 #[test]
 fn a_deploy_goes_on_in_its_order_without_its_terminal_and_its_leader() {
-    let cluster = Cluster::up("stacks-order", 3, 1);
+    // The only worker must outlast the search for another manager, also on a busy machine.
+    let cluster = Cluster::bare("stacks-order", 3, 1, |lab| lab.lease = Some(SOON));
+    cluster.lab().load_image(&install::web_archive()).expect("the image loads");
     load_curl(cluster.lab());
     let folder = Folder::new(&[("compose.yaml", WAITS)]);
     let compose = folder.compose();
@@ -219,7 +224,7 @@ fn a_deploy_goes_on_in_its_order_without_its_terminal_and_its_leader() {
     let await_images = |image: &str| {
         until("all services are changed and run", SOON * 2, || {
             let stack = cluster.json(&["stack", "ls"])[0].clone();
-            let is_done = stack["running"] == 3 && images() == [image; 2];
+            let is_done = stack["running"] == 3 && stack["queued"] == 0 && images() == [image; 2];
             if is_done { Ok(()) } else { Err(stack.to_string()) }
         });
     };
@@ -242,8 +247,9 @@ fn a_deploy_goes_on_in_its_order_without_its_terminal_and_its_leader() {
     open_gate(&cluster, 3);
     until("the changes are given up", SOON, || {
         let notices = cluster.ctl(&["stack", "ps", "waits"]).stderr;
-        let is_given_up = notices.contains("waits_app is left as it was: waits_gate failed")
-            && notices.contains("waits_front is left as it was");
+        let is_given_up = notices.contains("waits_app was given up: waits_gate failed")
+            && notices
+                .contains("waits_front was given up: waits_app was not changed: waits_gate failed");
         if is_given_up { Ok(()) } else { Err(notices) }
     });
     assert_eq!(images(), ["web:1"; 2]);

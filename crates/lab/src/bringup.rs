@@ -12,7 +12,9 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::daemons::{daemon_env, manager_address, manager_argv, worker_argv, write_context};
+use crate::daemons::{
+    daemon_env, founding_args, manager_address, manager_argv, worker_argv, write_context,
+};
 use crate::doors;
 use crate::error::{Error, Result};
 use crate::exec::CLIENT;
@@ -194,7 +196,7 @@ fn bootstrap(lab: &Lab, hall: &Hall<'_>, options: &LabOptions, state: &mut State
     let folder = lab.folder_ref();
     let first = state.nodes[0].clone();
     let mut argv = manager_argv(options, folder, &first);
-    argv.extend(["--bootstrap".to_owned(), "--cluster-name".to_owned(), options.name.clone()]);
+    argv.extend(founding_args(options));
     state.node_mut(&first.name)?.argv = argv;
     switch_on(lab, hall, state, &first.name)?;
 

@@ -35,15 +35,21 @@ pub(crate) fn manager_argv(options: &LabOptions, folder: &Folder, node: &Node) -
     {
         argv.extend([flag.to_owned(), value.clone()]);
     }
+    argv.extend(options.manager_args.iter().cloned());
+    argv
+}
+
+/// What only the manager that founds the cluster takes. It comes last, where a manager that joins again has `--join`.
+pub(crate) fn founding_args(options: &LabOptions) -> Vec<String> {
+    let mut args = ["--bootstrap", "--cluster-name", &options.name].map(str::to_owned).to_vec();
     for (flag, value) in
         [("--heartbeat-period", options.heartbeat_period), ("--lease", options.lease)]
     {
         if let Some(value) = value {
-            argv.extend([flag.to_owned(), format!("{}ms", value.as_millis())]);
+            args.extend([flag.to_owned(), format!("{}ms", value.as_millis())]);
         }
     }
-    argv.extend(options.manager_args.iter().cloned());
-    argv
+    args
 }
 
 pub(crate) fn worker_argv(options: &LabOptions, folder: &Folder, node: &Node) -> Vec<String> {

@@ -59,7 +59,8 @@ pub enum Scope<'a> {
     /// The services whose spec or tasks changed. Tasks that wait for a node are always looked at,
     /// whichever service they belong to.
     Services(&'a BTreeSet<ServiceId>),
-    /// The same in a forecast, where schedules launch nothing: that would never end.
+    /// The same in a forecast, where schedules launch nothing, which would never end, and queued changes wait: they are
+    /// no consequence of the command.
     Forecast(&'a BTreeSet<ServiceId>),
 }
 

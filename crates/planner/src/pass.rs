@@ -138,7 +138,7 @@ pub fn plan_looking(
     }
     // Last, and by the committed state: each step may be refused alone, so none may rely on these, nor these on others.
     // What follows from them is left to the next pass. Queued changes are few, so all are looked at in any scope.
-    let of_queue: Vec<Change> = queue::plan(view).collect();
+    let of_queue: Vec<Change> = queue::plan(view).filter(|_| pass.launches).collect();
     let unfinished = pass.bounded || !services.is_empty() || !of_queue.is_empty();
     of_queue.into_iter().for_each(|change| pass.draft.decide(change));
     let (changes, refused) = pass.draft.finish();
@@ -177,7 +177,7 @@ struct Pass {
     slots_left: usize,
     placements_left: usize,
     looks: Looks,
-    /// Schedules are followed.
+    /// Schedules and queued changes are followed.
     launches: bool,
     /// The last round left something undone.
     bounded: bool,

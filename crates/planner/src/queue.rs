@@ -15,6 +15,7 @@ use crate::slots::{Slot, Slots, is_unplaced};
 
 /// Failures of one slot after which it is not expected to run. Clients that wait for a service count the same.
 const FAILURES_MAX: usize = 3;
+const NOT_CHANGED: &str = "was not changed: ";
 
 /// How far a dependency is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +60,10 @@ fn progress(state: &State, dependency: &Dependency) -> Progress {
     match state.queued(&dependency.service) {
         Some(queued) if queued.is_waiting() => return Progress::Pending,
         Some(queued) if queued.version >= dependency.since => {
-            return Progress::Failed("did not get its own change".to_owned());
+            // Only the first cause is passed along a chain.
+            let failure = queued.failure.as_deref().unwrap_or_default();
+            let cause = failure.rsplit(NOT_CHANGED).next().unwrap_or(failure);
+            return Progress::Failed(format!("{NOT_CHANGED}{cause}"));
         }
         _ => {}
     }

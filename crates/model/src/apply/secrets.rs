@@ -114,8 +114,13 @@ impl Step<'_> {
             !service.removed
                 && specs.any(|one| one.container.options.files.iter().any(|using| using.file == id))
         };
-        let users = self.state.services().filter(uses_it).take(USERS_NAMED);
-        let users: Vec<&str> = users.map(|service| service.spec.name.as_str()).collect();
+        let will_use_it = |queued: &&QueuedChange| {
+            queued.is_waiting() && used(queued.change.spec()).iter().any(|using| using.file == id)
+        };
+        let users = self.state.services().filter(uses_it).map(|service| service.spec.name.as_str());
+        let coming = self.state.queue().filter(will_use_it).map(QueuedChange::name);
+        let mut users: Vec<&str> = users.chain(coming).take(USERS_NAMED).collect();
+        users.dedup();
         if !users.is_empty() {
             return Err(Refusal::FileInUse {
                 kind: kind.name().to_owned(),

@@ -9,6 +9,7 @@ use cluster_model::spec::{FailureAction, Mode, PortSpec, RestartCondition};
 use cluster_model::{
     Command, NodeId, Observed, Refusal, Reply, RolloutState, ServiceId, ServiceSpec, StatusReport,
 };
+use cluster_planner::forecast::forecast;
 use cluster_planner::{Scope, concerned, queue};
 use proptest::prelude::*;
 
@@ -95,7 +96,7 @@ fn a_failed_job_leaves_all_that_depend_on_it_as_they_were() {
     end_job(&mut world, migrate, Observed::Failed);
     world.settle();
     assert_eq!((image_of_app(&world), failure(&world, "app")), (Some("web:1"), "job failed"));
-    assert_eq!(failure(&world, "proxy"), "app did not get its own change");
+    assert_eq!(failure(&world, "proxy"), "app was not changed: job failed");
     // What failed earlier does not count against a later change.
     try_queue(&mut world, ServiceId(10), spec("proxy", 1), &after).unwrap();
     world.settle();
@@ -292,6 +293,8 @@ fn a_queued_change_follows_a_secret_like_its_service() {
         world.create(1, once("web:1"));
         try_queue(&mut world, APP, with_image(app, "web:2"), &[on("job", Condition::Completed)])
             .unwrap();
+        let removed = world.apply(Command::RemoveFile { kind, name: name.clone() });
+        assert!(matches!(removed, Err(Refusal::FileInUse { by, .. }) if by == "app"));
         let content = Content::new(b"new".to_vec());
         world.apply(Command::UpdateFile { kind, name, content, roll: true, at_ms }).unwrap();
         world.settle_through_waits();
@@ -392,6 +395,18 @@ fn what_could_never_be_made_is_refused_at_once() {
         try_queue(&mut world, ServiceId(100 + number), spec(&format!("s{number}"), 1), &after)
     };
     assert_eq!((0..2_000).map(more).take_while(Result::is_ok).count() + 1, QUEUED_MAX);
+}
+
+#[test]
+fn a_forecast_leaves_queued_changes_out() {
+    let mut world = World::with_nodes(2);
+    world.create(1, once(LONG));
+    world.settle();
+    queue_app(&mut world, "web:1", &[on("job", Condition::Completed)]);
+    let spec = Arc::new(spec("other", 1));
+    let create = Command::CreateService { id: ServiceId(2), spec, at_ms: world.now_ms };
+    let forecast = forecast(&world.state, &[create], world.now_ms, 1).unwrap();
+    assert_eq!(forecast.started.len(), 1, "{forecast:?}");
 }
 
 /// The leader plans only for what changed.

@@ -86,6 +86,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     notices(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
     if args.dry_run.dry_run {
         unseen_secrets(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
+        queue::report_waiting(&mut client, &stack.name, invocation).await?;
         let changed = changed_configs(&stack, &present, &mut client).await?;
         let all = forecast::all_changes(&stack, &present, &changed, args.prune);
         let known = forecast::changes(&stack, &present, &changed);

@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::compare::{admit, gone, is_kept, notices, place_by_role, wanted};
 use super::files::{Files, warn_of_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
+use super::queue;
 use crate::commands::service::diff::{Difference, differences};
 use crate::invocation::Invocation;
 use crate::output::{Format, Table};
@@ -60,6 +61,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     admit(&stack, &present)?;
     notices(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
+    queue::report_waiting(&mut client, &stack.name, invocation).await?;
     let mut changes = Vec::new();
     let mut note = |kind, name: &str, action, differences| {
         changes.push(ChangeView { kind, name: name.to_owned(), action, differences });

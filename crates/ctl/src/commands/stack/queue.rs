@@ -59,7 +59,7 @@ pub fn untouched(service: &str, exists: bool) -> String {
 pub fn describe(queued: &QueuedChange) -> String {
     match queued.failure.as_str() {
         "" => format!("service {} is queued{}", queued.service, until(&queued.waits_for)),
-        failure => format!("{}: {failure}", untouched(&queued.service, !queued.creates)),
+        failure => format!("the change of service {} was given up: {failure}", queued.service),
     }
 }
 
@@ -88,4 +88,19 @@ pub fn report(queue: &[QueuedChange], invocation: &mut Invocation) {
     for queued in queue {
         invocation.printer.say(&format!("notice: {}", describe(queued)));
     }
+}
+
+/// Beside a comparison with the cluster, which is about to change by itself.
+pub async fn report_waiting(
+    client: &mut Client,
+    stack: &str,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    for queued in of_stack(client, stack, false).await? {
+        if queued.failure.is_empty() {
+            let line = format!("warning: {}; a deploy withdraws that change", describe(&queued));
+            invocation.printer.say(&line);
+        }
+    }
+    Ok(())
 }

@@ -8,7 +8,7 @@ use cluster_pb::control::v1::QueuedChange;
 use cluster_pb::types::v1::Service;
 use serde::Serialize;
 
-use super::present::{Present, is_of, name_of, stack_of, unknown};
+use super::present::{Present, is_of, stack_of, unknown};
 use super::queue;
 use crate::commands::service::{TaskList, in_order, ls};
 use crate::filter::{Key, keep};
@@ -59,6 +59,8 @@ struct StackView {
     services: usize,
     /// Services with as many tasks as they should have.
     running: usize,
+    /// Changes that wait for other services.
+    queued: usize,
 }
 
 const KEYS: &[Key<StackView>] = &[("name", |row, name| row.name.starts_with(name))];
@@ -68,17 +70,18 @@ pub async fn ls(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error>
     let services = client.all_services(args.show.stale).await?;
     let mut queue = client.queued_changes(args.show.stale).await?;
     queue.retain(|queued| queued.failure.is_empty() && !queued.stack.is_empty());
-    let existing = services.iter().filter_map(|service| {
-        let is_queued = queue.iter().any(|queued| queued.service == name_of(service));
-        Some((stack_of(service)?, is_complete(service) && !is_queued))
-    });
-    let coming = queue.iter().filter(|queued| queued.creates).map(|queued| (&*queued.stack, false));
+    // Each is a stack's name, and what it adds to its services, its running ones and its queued changes.
+    let existing = services
+        .iter()
+        .filter_map(|service| Some((stack_of(service)?, true, is_complete(service), false)));
+    let coming = queue.iter().map(|queued| (&*queued.stack, queued.creates, false, true));
     let mut stacks: BTreeMap<&str, StackView> = BTreeMap::new();
-    for (name, is_running) in existing.chain(coming) {
-        let empty = || StackView { name: name.to_owned(), services: 0, running: 0 };
+    for (name, is_service, is_running, is_queued) in existing.chain(coming) {
+        let empty = || StackView { name: name.to_owned(), services: 0, running: 0, queued: 0 };
         let stack = stacks.entry(name).or_insert_with(empty);
-        stack.services += 1;
+        stack.services += usize::from(is_service);
         stack.running += usize::from(is_running);
+        stack.queued += usize::from(is_queued);
     }
     let mut rows: Vec<StackView> = stacks.into_values().collect();
     keep(&mut rows, &args.choice.filter, KEYS)?;
@@ -89,9 +92,14 @@ pub async fn ls(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error>
     if args.show.output == Format::Json {
         return printer.json(&rows);
     }
-    let mut table = Table::new(["NAME", "SERVICES", "RUNNING"]);
+    let mut table = Table::new(["NAME", "SERVICES", "RUNNING", "QUEUED"]);
     for row in rows {
-        table.row([row.name, row.services.to_string(), row.running.to_string()]);
+        table.row([
+            row.name,
+            row.services.to_string(),
+            row.running.to_string(),
+            row.queued.to_string(),
+        ]);
     }
     printer.listing(&table, args.choice.format.as_ref())
 }

@@ -90,6 +90,7 @@ impl<'a> Deploy<'a> {
     pub async fn write_all(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let mut open: VecDeque<&StackService> = self.stack.services.iter().collect();
         let Err(error) = self.write_each(&mut open, invocation).await else { return Ok(()) };
+        Box::pin(self.forget_what_left_the_queue()).await;
         let is_queued = |member: &&StackService| {
             self.queued.contains_key(&member.key) && !self.held.contains(&member.key)
         };
@@ -109,6 +110,10 @@ impl<'a> Deploy<'a> {
             for member in &self.stack.services {
                 Box::pin(self.follow(member, invocation)).await?;
             }
+        }
+        if !open.is_empty() {
+            let line = "notice: a manager is older than 0.3.0, so this command has to wait for dependencies itself";
+            invocation.printer.say(line);
         }
         while let Some(member) = open.front().copied() {
             let is_met = self.meets_dependencies(member, invocation).await?;

@@ -2,9 +2,9 @@
 
 use cluster_pb::control::v1::dependency::Condition;
 use cluster_pb::control::v1::{
-    CreateServiceRequest, CreateServiceResponse, Dependency, ListQueuedChangesRequest,
-    ListQueuedChangesResponse, QueuedChange, RemoveServiceRequest, UpdateServiceRequest,
-    WatchServiceResponse, WithdrawQueuedChangesRequest,
+    CreateServiceRequest, CreateServiceResponse, Dependency, GetServiceRequest, GetServiceResponse,
+    ListQueuedChangesRequest, ListQueuedChangesResponse, QueuedChange, RemoveServiceRequest,
+    UpdateServiceRequest, WatchServiceResponse, WithdrawQueuedChangesRequest,
 };
 use cluster_pb::types::v1 as pb;
 use cluster_wire::{Code, Failure};
@@ -111,6 +111,24 @@ fn the_managers_reason_for_giving_up_is_the_deploy_s() {
 }
 
 #[test]
+fn a_waiting_deploy_ends_when_its_change_is_withdrawn() {
+    let script = watching("pending")
+        .refuse::<GetServiceRequest, GetServiceResponse>(Failure::not_found("service", "s1"));
+    let (ran, _manager) = run(script, CHAIN, &["deploy"]);
+    assert!(ran.code == 1 && ran.err.contains("shop_app was withdrawn"), "{}", ran.err);
+    assert!(!ran.err.contains("stays queued"), "{}", ran.err);
+}
+
+#[test]
+fn comparisons_warn_of_what_is_queued() {
+    for words in [&["diff"][..], &["deploy", "--dry-run"]] {
+        let (ran, _manager) =
+            run(Script { queue: vec![queued_app("")], ..Script::default() }, CHAIN, words);
+        assert!(ran.err.contains("is healthy; a deploy withdraws that change"), "{}", ran.err);
+    }
+}
+
+#[test]
 fn without_a_queue_the_deploy_waits_itself() {
     let mut script = watching("running");
     script.own.push(Box::new(|request| {
@@ -134,7 +152,7 @@ fn the_queue_of_a_stack_is_shown_and_ends_with_it() {
     };
     for (failure, says) in [
         ("", "service shop_app is queued until shop_db is healthy"),
-        ("shop_db failed", "service shop_app is not created: shop_db failed"),
+        ("shop_db failed", "the change of service shop_app was given up: shop_db failed"),
     ] {
         for verb in ["ps", "services", "inspect"] {
             let (ran, _manager) = testing::run(script(failure), &["stack", verb, "shop"]);

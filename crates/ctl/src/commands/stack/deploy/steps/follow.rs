@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_client::{Error, Exit};
+use cluster_client::{Client, Error, Exit};
 use cluster_compose::stack::StackService;
 use cluster_pb::control::v1::{QueuedChange, WithdrawQueuedChangesRequest};
 use cluster_pb::types::v1 as pb;
@@ -18,6 +18,9 @@ use crate::commands::stack::queue::describe;
 use crate::invocation::Invocation;
 
 const POLL_PERIOD: Duration = Duration::from_millis(100);
+const WITHDRAWAL_PERIOD: Duration = Duration::from_secs(1);
+/// How long the leader gets to draw the conclusion that this deploy drew from the same state.
+const GIVING_UP_WITHIN: Duration = Duration::from_secs(1);
 
 impl Deploy<'_> {
     /// Shows how the dependencies of a queued service fare, and returns when its change is made, given up, or left to the
@@ -27,24 +30,32 @@ impl Deploy<'_> {
         member: &StackService,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let Some(version) = self.queued.get(&member.key).map(|written| written.version) else {
-            return Ok(());
+        let Some(written) = self.queued.get(&member.key) else { return Ok(()) };
+        let (id, version) = (written.id.clone(), written.version);
+        let (mut second, stack) = (invocation.client()?, self.stack);
+        let is_met = tokio::select! {
+            is_met = self.meets_dependencies(member, invocation) => is_met?,
+            () = Box::pin(withdrawal(&mut second, &id, version)) => return Err(withdrawn(member, &stack.name)),
         };
-        if !self.meets_dependencies(member, invocation).await? {
+        if !is_met {
             if self.has_only_slow_dependencies(member) {
                 self.leave_queued(member, invocation);
                 return Ok(());
             }
-            // The user has seen a failure, and must not find the change made later.
+            // Mostly the managers give it up, and keep the reason. Otherwise it is withdrawn: the user has seen a failure,
+            // and must not find the change made later.
+            let turn = self.await_turn(member, version, GIVING_UP_WITHIN).await?;
             let changes = [(member.spec.name.clone(), version)].into();
             let request = WithdrawQueuedChangesRequest { changes };
-            if self.client.withdraw_queued_changes(request).await?.withdrawn > 0 {
+            if turn.is_some_and(|queued| !queued.failure.is_empty())
+                || self.client.withdraw_queued_changes(request).await?.withdrawn > 0
+            {
                 self.queued.remove(&member.key);
                 self.hold(member, invocation);
                 return Ok(());
             }
         }
-        match self.await_turn(member, version).await? {
+        match self.await_turn(member, version, self.args.patience.wait_timeout()).await? {
             None => self.confirm_made(member, invocation).await,
             Some(queued) if queued.failure.is_empty() => {
                 self.failure.get_or_insert(Error::timed_out(describe(&queued)));
@@ -73,11 +84,12 @@ impl Deploy<'_> {
         self.hold(member, invocation);
     }
 
-    /// None once the change has left the queue. Otherwise it was given up, or still waits after `--wait-timeout`.
+    /// None once the change has left the queue. Otherwise it was given up, or still waits after `patience`.
     async fn await_turn(
         &mut self,
         member: &StackService,
         version: u64,
+        patience: Duration,
     ) -> Result<Option<QueuedChange>, Error> {
         let (begun, mut reached) = (Instant::now(), Instant::now());
         loop {
@@ -89,10 +101,7 @@ impl Deploy<'_> {
                     };
                     let Some(queued) = queue.into_iter().find(is_ours) else { return Ok(None) };
                     // Without a dependency left, the leader is about to make it.
-                    let patience = match queued.waits_for.is_empty() {
-                        true => BLIND_MAX,
-                        false => self.args.patience.wait_timeout(),
-                    };
+                    let patience = if queued.waits_for.is_empty() { BLIND_MAX } else { patience };
                     if !queued.failure.is_empty() || begun.elapsed() >= patience {
                         return Ok(Some(queued));
                     }
@@ -125,14 +134,47 @@ impl Deploy<'_> {
         if now.is_some_and(|now| is_made(member, &written, &now)) {
             return self.confirm(member, written, invocation).await;
         }
-        let message = format!(
-            "the queued change of service {} was withdrawn: `{}` was cancelled, removed or deployed again",
-            member.spec.name, self.stack.name
-        );
-        Err(Error::refused(message).hint(
-            "this deploy ends here; `clusterctl stack diff` shows what differs from its file",
-        ))
+        Err(withdrawn(member, &self.stack.name))
     }
+
+    /// Before the deploy ends early and says what stays queued.
+    pub(super) async fn forget_what_left_the_queue(&mut self) {
+        if self.queued.is_empty() {
+            return;
+        }
+        let listed = tokio::time::timeout(GIVING_UP_WITHIN, self.client.queued_changes(false));
+        let Ok(Ok(queue)) = listed.await else { return };
+        self.queued.retain(|_, written| {
+            queue
+                .iter()
+                .any(|queued| queued.version == written.version && queued.failure.is_empty())
+        });
+    }
+}
+
+/// Returns once a change has left the queue without being made. Errors are left to the wait that runs beside it.
+async fn withdrawal(client: &mut Client, id: &str, version: u64) {
+    loop {
+        tokio::time::sleep(WITHDRAWAL_PERIOD).await;
+        let queue = client.queued_changes(false).await;
+        if !queue.is_ok_and(|queue| queue.iter().all(|queued| queued.version != version)) {
+            continue;
+        }
+        match converge::read(client, id).await {
+            Ok(service) if service.version <= version => return,
+            Err(error) if error.code == Some(Code::NotFound) => return,
+            _ => {}
+        }
+    }
+}
+
+fn withdrawn(member: &StackService, stack: &str) -> Error {
+    let message = format!(
+        "the queued change of service {} was withdrawn: `{stack}` was cancelled, removed or deployed again",
+        member.spec.name
+    );
+    Error::refused(message)
+        .hint("this deploy ends here; `clusterctl stack diff` shows what differs from its file")
 }
 
 fn is_made(member: &StackService, written: &Written, now: &pb::Service) -> bool {

@@ -183,6 +183,7 @@ impl Deploy<'_> {
 
 pub(super) fn interrupted(signal: SignalKind, message: &str, stack: &str) -> Error {
     let error = Error::interrupted(signal.as_raw_value());
-    Error { message: message.to_owned(), ..error }
-        .hint(format!("what was begun or queued goes on, see `clusterctl stack ps {stack}`"))
+    Error { message: message.to_owned(), ..error }.hint(format!(
+        "`clusterctl stack ps {stack}` shows what goes on; another deploy completes the rest"
+    ))
 }
