@@ -243,9 +243,10 @@ async fn the_ca_is_replaced_under_the_eyes_of_all_and_over_a_change_of_leaders()
     let address = cluster.managers[alive].address.clone();
     let fresh = renewed(&address, &worker.identity).await;
     assert_eq!(fresh.identity().ca_digests().len(), 2);
+    // Before the last confirmation: nothing waits for users, and the old CA may go at once.
+    cluster.admin = renewed(&address, &old_admin).await;
     confirm(&address, &fresh).await.unwrap();
     // The old CA is dropped; the worker, whose session is gone, is not waited for with that.
-    cluster.admin = renewed(&address, &old_admin).await;
     eventually("the end of the old CA", async || {
         let found = security(&cluster, alive).await;
         let over = found.rotation.is_none_or(|rotation| rotation.phase == "retire");
