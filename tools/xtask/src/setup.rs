@@ -1,10 +1,13 @@
 //! What real containers and a real registry need on the machine, and getting it.
 
+pub mod moto;
+
 use std::env;
+use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
 use crate::cargo;
 
@@ -22,6 +25,8 @@ pub const LAB: &[Tool] = &[
     Tool { program: "nft", package: "nftables", purpose: "published ports and partitions" },
     Tool { program: "curl", package: "curl", purpose: "asking the web app" },
     Tool { program: "rsync", package: "rsync", purpose: "moving volumes between nodes" },
+    Tool { program: "btrfs", package: "btrfs-progs", purpose: "second copies and snapshots" },
+    Tool { program: "restic", package: "restic", purpose: "backups" },
 ];
 
 /// What virtual machines need on top of a lab.
@@ -91,6 +96,19 @@ pub const VISITORS: &[Tool] = &[
     },
 ];
 
+/// Clients of databases, and what serves their backups.
+pub const DATA: &[Tool] = &[
+    Tool { program: "psql", package: "postgresql-client", purpose: "load on PostgreSQL" },
+    Tool { program: "mariadb", package: "mariadb-client-core", purpose: "load on MariaDB" },
+    Tool { program: "redis-cli", package: "redis-tools", purpose: "load on Redis" },
+    Tool { program: "socat", package: "socat", purpose: "reaching SQLite and the S3 server" },
+    Tool { program: "sshd", package: SSH_SERVER, purpose: "backups over SFTP" },
+    Tool { program: "ssh", package: "openssh-client", purpose: "backups over SFTP" },
+];
+const SSH_SERVER: &str = "openssh-server";
+/// While this file exists, Debian does not start the server.
+const SSH_SERVER_OFF: &str = "/etc/ssh/sshd_not_to_be_run";
+
 /// Firewalls that tests start in networks of their own. Debian starts them with the machine, too, which may cut it off:
 /// they are installed only where no systemd runs, as in containers.
 pub fn firewalls() -> &'static [Tool] {
@@ -131,8 +149,8 @@ pub fn programs(tools: &[&[Tool]]) -> Result<()> {
     if !installed("apt-get") {
         bail!("this machine has no apt: install {} yourself", packages.join(", "));
     }
-    install(&packages)?;
-    keep_registry_quiet(&packages);
+    without_ssh_server(&packages, || install(&packages))?;
+    keep_quiet(&packages, "docker-registry", "docker-registry");
     let still: Vec<_> =
         missing.iter().filter(|tool| !installed(tool.program)).map(|tool| tool.program).collect();
     if !still.is_empty() {
@@ -157,11 +175,26 @@ fn install(packages: &[&str]) -> Result<()> {
     cargo::run(&mut apt(&args))
 }
 
-/// Debian starts a registry on all addresses when the package is installed; the tests start
-/// their own on loopback, and a test command has no business leaving a service behind.
-fn keep_registry_quiet(installed_now: &[&str]) {
-    if installed_now.contains(&"docker-registry") && Path::new("/run/systemd/system").is_dir() {
-        let _ = Command::new("systemctl").args(["disable", "--now", "docker-registry"]).status();
+/// An SSH server would let people into this machine, so it must not run even for a moment.
+fn without_ssh_server(packages: &[&str], install: impl FnOnce() -> Result<()>) -> Result<()> {
+    if !packages.contains(&SSH_SERVER) || Path::new(SSH_SERVER_OFF).exists() {
+        return install();
+    }
+    fs::create_dir_all("/etc/ssh")
+        .and_then(|()| fs::write(SSH_SERVER_OFF, ""))
+        .with_context(|| format!("writing {SSH_SERVER_OFF}"))?;
+    let installed = install();
+    keep_quiet(packages, SSH_SERVER, "ssh");
+    fs::remove_file(SSH_SERVER_OFF).with_context(|| format!("removing {SSH_SERVER_OFF}"))?;
+    installed
+}
+
+/// Debian starts a server on all addresses when its package is installed; the tests start
+/// their own, and a test command has no business leaving a service behind.
+fn keep_quiet(installed_now: &[&str], package: &str, service: &str) {
+    if installed_now.contains(&package) && installed("systemctl") {
+        let now = Path::new("/run/systemd/system").is_dir().then_some("--now");
+        let _ = Command::new("systemctl").arg("disable").args(now).arg(service).status();
     }
 }
 
@@ -173,7 +206,7 @@ pub fn installed(program: &str) -> bool {
 
 fn is_root() -> bool {
     // Effective ids are the second of the four that the kernel lists.
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let uids = status.lines().find_map(|line| line.strip_prefix("Uid:"));
     uids.and_then(|uids| uids.split_ascii_whitespace().nth(1)) == Some("0")
 }

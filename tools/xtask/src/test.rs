@@ -51,6 +51,8 @@ fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {
         setup::TESTS,
         setup::HTTP,
         setup::VISITORS,
+        setup::DATA,
+        setup::moto::TOOLS,
         setup::VALGRIND,
         setup::firewalls(),
         lint::TOOLS,
@@ -72,7 +74,10 @@ fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {
     phases.run("image", || image::build().map(drop))?;
     thread::scope(|scope| {
         // Packages are fetched and unpacked while crates are built.
-        let images = scope.spawn(|| images::build(images::FEW));
+        let images = scope.spawn(|| {
+            setup::moto::ensure()?;
+            images::build(&[images::FEW, images::DATABASES].concat())
+        });
         let programs = phases.run("build", || programs::build(args.strict));
         let images = phases.run("images of software", || {
             images.join().unwrap_or_else(|_| bail!("the thread that makes images panicked"))
@@ -84,7 +89,10 @@ fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {
 
 /// Also what every run leaves out because it takes long.
 fn software(phases: &mut Phases) -> Result<Vec<Program>> {
-    phases.run("set-up", || setup::ensure(&[setup::LAB]))?;
+    phases.run("set-up", || {
+        setup::ensure(&[setup::LAB, setup::DATA, setup::moto::TOOLS])?;
+        setup::moto::ensure()
+    })?;
     let mut programs = phases.run("build", || programs::build(false))?;
     programs.retain(|program| program.target == "software");
     phases.run("images", || images::build(&[]).map(drop))?;

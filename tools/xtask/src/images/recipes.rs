@@ -15,6 +15,7 @@ pub const ALL: &[&Recipe] = &[
     &apps::GUESTBOOK,
     &plain::SCRATCH,
     &data::REDIS,
+    &data::SQLITE,
     &web::HAPROXY,
     &web::HTTPD,
     &apps::WORDPRESS,
@@ -27,8 +28,11 @@ pub const ALL: &[&Recipe] = &[
 ];
 
 /// Enough for a guest book, from the front to the database, and a program without a system. The demo
-/// and the test command make no others.
+/// makes no others.
 pub const FEW: &[&str] = &["nginx", "postgres", "guestbook", "scratch"];
+
+/// What the test command makes besides, for the tests of second copies and backups.
+pub const DATABASES: &[&str] = &["postgres", "mariadb", "redis", "sqlite"];
 
 /// Whether another image builds on this one.
 pub fn is_base(recipe: &Recipe) -> bool {
@@ -51,7 +55,7 @@ mod tests {
             }
             assert!(seen.insert(recipe.name), "{} is there twice", recipe.name);
         }
-        assert!(FEW.iter().all(|name| seen.contains(name)));
+        assert!(FEW.iter().chain(DATABASES).all(|name| seen.contains(name)));
     }
 
     /// Each kind of archive is among those that every run of the tests loads.

@@ -103,6 +103,19 @@ pub const REDIS: Recipe = Recipe {
     ..PLAIN
 };
 
+/// SQLite has no server: each connection gets a shell of its own on the same file.
+pub const SQLITE: Recipe = Recipe {
+    name: "sqlite",
+    tag: "3",
+    from: BOOKWORM,
+    layers: &[&[Apt(&["sqlite3", "socat"]), Run("mkdir /data")]],
+    folder: "/data",
+    ports: &[7000],
+    volumes: &["/data"],
+    command: &["socat", "TCP-LISTEN:7000,fork,reuseaddr", "EXEC:sqlite3 -batch -bail db,stderr"],
+    ..PLAIN
+};
+
 pub const PROMETHEUS: Recipe = Recipe {
     name: "prometheus",
     tag: "2",
