@@ -1,10 +1,13 @@
-//! The cgroups of one container, version 1, 2 or hybrid: reading usage, changing limits, removing.
+//! The cgroups of one container, version 1, 2 or hybrid: where they are, who is in them, removing them.
 //!
 //! Creating them and putting processes in is the backend's work (libcontainer or runc); both take
 //! the same absolute path, so that this module finds them in every mounted hierarchy. Here is only what
 //! makes the latter quick.
 
 pub(crate) mod beside;
+mod freezer;
+mod limits;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,13 +16,10 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::spec::Limits;
+pub use limits::{CPU_PERIOD_US, cpu_quota_us};
 
 /// Where machines mount them.
 const ROOT: &str = "/sys/fs/cgroup";
-
-/// CFS period in microseconds, the kernel's default.
-pub const CPU_PERIOD_US: u64 = 100_000;
 
 /// Mounted hierarchies, found once.
 #[derive(Clone, Debug, Default)]
@@ -35,21 +35,6 @@ pub struct Hierarchies {
 pub struct Cgroup {
     hierarchies: Hierarchies,
     path: PathBuf,
-}
-
-/// Usage of a cgroup now.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// CPU time so far.
-    pub cpu_nanos: u64,
-    /// Bytes charged.
-    pub memory_bytes: u64,
-    /// Limit, if set.
-    pub memory_limit_bytes: Option<u64>,
-    /// Tasks.
-    pub pids: u64,
-    /// Processes among them that ended and that nobody collected.
-    pub zombies: u64,
 }
 
 impl Hierarchies {
@@ -199,14 +184,6 @@ impl Cgroup {
         names
     }
 
-    /// How often the kernel killed something in it for lack of memory.
-    pub fn oom_kills(&self) -> u64 {
-        let v1 =
-            self.v1("memory").and_then(|dir| keyed(&dir.join("memory.oom_control"), "oom_kill"));
-        let v2 = || self.v2().and_then(|dir| keyed(&dir.join("memory.events"), "oom_kill"));
-        v1.or_else(v2).unwrap_or(0)
-    }
-
     /// Where below this one a process is, if the container has made cgroups of its own and is in one of them. Only
     /// version 2 cares: it lets no process into a cgroup that hands controllers on.
     pub fn inner(&self, pid: u32) -> Option<String> {
@@ -250,91 +227,6 @@ impl Cgroup {
         pids
     }
 
-    /// Usage now; fields whose controller is absent are 0.
-    pub fn usage(&self) -> Usage {
-        let v2 = self.v2();
-        let v2_file = |name: &str| v2.as_ref().map(|dir| dir.join(name));
-        let read = |v1: Option<PathBuf>, v2: Option<PathBuf>| {
-            v1.and_then(|path| number(&path)).or_else(|| v2.and_then(|path| number(&path)))
-        };
-        let v1_file = |controller: &str, name: &str| self.v1(controller).map(|dir| dir.join(name));
-        let cpu_v2 = || {
-            v2_file("cpu.stat")
-                .and_then(|path| keyed(&path, "usage_usec"))
-                .map(|us| us.saturating_mul(1000))
-        };
-        let cpu =
-            v1_file("cpuacct", "cpuacct.usage").and_then(|path| number(&path)).or_else(cpu_v2);
-        let limit = read(v1_file("memory", "memory.limit_in_bytes"), v2_file("memory.max"));
-        let pids = read(v1_file("pids", "pids.current"), v2_file("pids.current")).unwrap_or(0);
-        let threads = self.v1("pids").and_then(|dir| threads(&dir, "tasks"));
-        let threads =
-            threads.or_else(|| v2.as_ref().and_then(|dir| self::threads(dir, "cgroup.threads")));
-        Usage {
-            cpu_nanos: cpu.unwrap_or(0),
-            memory_bytes: read(
-                v1_file("memory", "memory.usage_in_bytes"),
-                v2_file("memory.current"),
-            )
-            .unwrap_or(0),
-            // Version 1 says "no limit" with a huge number.
-            memory_limit_bytes: limit.filter(|bytes| *bytes < 1 << 60),
-            pids,
-            zombies: threads.map_or(0, |threads| pids.saturating_sub(threads)),
-        }
-    }
-
-    /// Sets the limits that are given.
-    pub fn set(&self, limits: &Limits) -> io::Result<()> {
-        if let Some(nanos) = limits.cpu_nanos {
-            let quota = cpu_quota_us(nanos);
-            match (self.v1("cpu"), self.v2()) {
-                (Some(dir), _) => write(&dir.join("cpu.cfs_quota_us"), &quota.to_string())?,
-                (None, Some(dir)) => {
-                    write(&dir.join("cpu.max"), &format!("{quota} {CPU_PERIOD_US}"))?
-                }
-                (None, None) => return Err(missing("cpu")),
-            }
-        }
-        if let Some(bytes) = limits.memory_bytes {
-            match (self.v1("memory"), self.v2()) {
-                (Some(dir), _) => self.set_memory_v1(&dir, bytes)?,
-                (None, Some(dir)) => write(&dir.join("memory.max"), &bytes.to_string())?,
-                (None, None) => return Err(missing("memory")),
-            }
-        }
-        if let Some(pids) = limits.pids {
-            let dir = self.v1("pids").or_else(|| self.v2()).ok_or_else(|| missing("pids"))?;
-            write(&dir.join("pids.max"), &pids.to_string())?;
-        }
-        Ok(())
-    }
-
-    /// Memory plus swap may never be below memory, so the order depends on the direction.
-    fn set_memory_v1(&self, dir: &Path, bytes: u64) -> io::Result<()> {
-        let text = bytes.to_string();
-        let (limit, with_swap) =
-            (dir.join("memory.limit_in_bytes"), dir.join("memory.memsw.limit_in_bytes"));
-        if !with_swap.exists() {
-            return write(&limit, &text);
-        }
-        let grows = number(&with_swap).is_some_and(|now| bytes > now);
-        let (first, second) = if grows { (&with_swap, &limit) } else { (&limit, &with_swap) };
-        write(first, &text)?;
-        write(second, &text)
-    }
-
-    /// Version 2 has a swap limit of its own, which neither backend sets when it should be none.
-    pub fn forbid_swap_v2(&self) -> io::Result<()> {
-        if !self.hierarchies.is_unified() {
-            return Ok(());
-        }
-        match self.v2().map(|dir| dir.join("memory.swap.max")) {
-            Some(file) if file.exists() => write(&file, "0"),
-            _ => Ok(()),
-        }
-    }
-
     /// Removes it from every hierarchy; processes on their way out get `patience` to leave.
     pub fn remove(&self, patience: Duration) -> io::Result<()> {
         let deadline = Instant::now() + patience;
@@ -343,11 +235,6 @@ impl Cgroup {
         }
         Ok(())
     }
-}
-
-/// Microseconds per period for a limit in billionths of a CPU; the kernel's minimum is 1 ms.
-pub fn cpu_quota_us(cpu_nanos: u64) -> u64 {
-    (cpu_nanos.saturating_mul(CPU_PERIOD_US) / 1_000_000_000).max(1000)
 }
 
 /// From `/proc/PID/cgroup`. Namespaces may put something before a path of ours.
@@ -380,16 +267,6 @@ fn remove_folder(folder: &Path, deadline: Instant) -> io::Result<()> {
             Err(error) => return Err(error),
         }
     }
-}
-
-/// Threads that live. Zombies are counted with them, but not listed. Unknown where a container has
-/// cgroups of its own, which are counted, too.
-fn threads(dir: &Path, list: &str) -> Option<u64> {
-    if !subfolders(dir).is_empty() {
-        return None;
-    }
-    let text = fs::read_to_string(dir.join(list)).ok()?;
-    u64::try_from(text.lines().count()).ok()
 }
 
 fn number(path: &Path) -> Option<u64> {

@@ -10,6 +10,7 @@ mod bench;
 mod copy;
 mod exec;
 mod exec_control;
+mod guarding;
 mod image;
 mod isolation;
 mod lifecycle;
@@ -59,6 +60,7 @@ pub fn cases() -> Vec<Case> {
         exec_control::cases(),
         copy::cases(),
         recovery::cases(),
+        guarding::cases(),
     ]
     .into_iter()
     .flatten()
@@ -147,13 +149,13 @@ macro_rules! contract_tests {
             stop_lets_it_end, stop_kills_after_the_grace, stop_of_a_created_one_is_quick, create_is_idempotent,
             start_is_idempotent, remove_is_idempotent, a_live_one_needs_force, unknown_ids_are_not_found,
             labels_select, events_wake, bad_specs_name_the_field, twenty_at_once, stats_cover_live_ones,
-            logs_of_unknown_ids_fail,
+            logs_of_unknown_ids_fail, a_lease_may_be_armed_later, a_freeze_ends_when_asked_or_by_itself,
         }
     };
     (@attended $what:ident $bench:expr) => {
         $crate::contract_tests! { @$what $bench,
             a_program_may_come_before_the_start, a_kept_exec_leaves_no_zombies,
-            an_attended_command_waits_for_its_user, a_container_beside_another_sees_it,
+            an_attended_command_waits_for_its_user, a_container_beside_another_sees_it, a_lease_ends_a_container_beside,
         }
     };
     (@real $what:ident $bench:expr) => {
@@ -199,6 +201,9 @@ macro_rules! contract_tests {
             shim_and_container_lost_while_watched, an_unfinished_create_is_swept, damaged_folders_do_not_stop_recovery,
             damaged_state_of_a_living_one, foreign_cgroups_are_swept, a_reboot_is_told, a_reused_pid_is_left_alone,
             recover_twice_changes_nothing, logs_survive_a_lost_shim,
+            // guarding
+            a_lease_ends_all_without_worker_and_shim, a_killed_guard_is_replaced, a_frozen_one_writes_nothing,
+            a_freeze_ends_without_worker_and_shim, execs_and_signals_end_a_freeze,
         }
     };
     (@tests $bench:expr, $($name:ident),* $(,)?) => {

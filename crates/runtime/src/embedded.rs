@@ -9,6 +9,7 @@
 //! *Not here*: user namespaces. libcontainer's exec does not join them, so the template never makes
 //! one.
 
+mod cgroups;
 mod config;
 mod control;
 mod entry;
@@ -379,52 +380,18 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn stats(&self, id: Option<&ContainerId>) -> Result<Vec<Stats>> {
-        let entries = match id {
-            Some(id) => vec![self.entry(id)?],
-            None => self.inner.table().values().cloned().collect(),
-        };
-        let inner = self.inner.clone();
-        blocking("read usage", move || {
-            let live = entries.iter().filter(|entry| {
-                matches!(entry.phase(), Phase::Known(State::Created | State::Running))
-            });
-            Ok(live
-                .map(|entry| {
-                    let cgroup = inner.hierarchies.at(inner.cgroup_path(&entry.spec.id));
-                    let usage = cgroup.usage();
-                    Stats {
-                        id: entry.spec.id.clone(),
-                        cpu_usage_nanos: usage.cpu_nanos,
-                        memory_bytes: usage.memory_bytes,
-                        memory_limit_bytes: usage.memory_limit_bytes,
-                        pids: usage.pids,
-                        zombies: usage.zombies,
-                        oom_kills: cgroup.oom_kills(),
-                    }
-                })
-                .collect())
-        })
-        .await
+        self.read_usage(id).await
     }
 
     async fn update(&self, id: &ContainerId, limits: &Limits) -> Result<()> {
-        let entry = self.entry(id)?;
-        if !matches!(entry.phase(), Phase::Known(State::Created | State::Running)) {
-            return Err(wrong_state(id, "not alive", "be updated"));
-        }
-        let mut checked = entry.spec.clone();
-        checked.limits = *limits;
-        checked.validate().map_err(|source| Error::Invalid { id: id.clone(), source })?;
-        let cgroup = self.inner.hierarchies.at(self.inner.cgroup_path(id));
-        let (id, limits) = (id.clone(), *limits);
-        blocking("update", move || {
-            let refused = |error: std::io::Error| Error::Refused {
-                id,
-                action: "update",
-                reason: error.to_string(),
-            };
-            cgroup.set(&limits).map_err(refused)
-        })
-        .await
+        self.set_limits(id, limits).await
+    }
+
+    async fn freeze(&self, id: &ContainerId, at_most: Duration) -> Result<()> {
+        self.entry(id)?.freeze(at_most).await
+    }
+
+    async fn thaw(&self, id: &ContainerId) -> Result<bool> {
+        self.entry(id)?.thaw().await
     }
 }

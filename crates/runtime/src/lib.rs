@@ -14,6 +14,7 @@ pub mod contract;
 pub mod embedded;
 pub mod error;
 pub mod exec;
+pub mod lease;
 pub mod logs;
 pub mod observe;
 mod process;
@@ -28,6 +29,7 @@ pub use cgroup::beside::IngressCgroup;
 pub use embedded::{EmbeddedConfig, EmbeddedRuntime};
 pub use error::{Error, Result};
 pub use exec::{CopyFiles, ExecExit, ExecSession, ExecSpec, Terminal, TerminalSize};
+pub use lease::Lease;
 pub use logs::{LogLine, LogQuery, LogStream, OutputStream};
 pub use observe::{
     Caps, Created, Event, EventStream, Exit, ExitSource, Observed, Started, State, Stats,

@@ -75,6 +75,14 @@ pub trait Runtime: Send + Sync {
     /// Changes the limits of a live container; fields that are `None` stay as they are.
     async fn update(&self, id: &ContainerId, limits: &Limits) -> Result<()>;
 
+    /// Makes all processes of a running container stand still, and returns once they do. It goes on at `thaw`, at a
+    /// signal or an exec, and after `at_most` in any case, also if the caller is dead by then. One that does not stand
+    /// still within that time is `Refused`.
+    async fn freeze(&self, id: &ContainerId, at_most: Duration) -> Result<()>;
+
+    /// Lets it go on. Returns whether it has stood still from `freeze` until now.
+    async fn thaw(&self, id: &ContainerId) -> Result<bool>;
+
     /// Asks it to end and makes it end: the signal, up to `grace` of waiting, then SIGKILL.
     /// A container that was never started is killed at once.
     async fn stop(&self, id: &ContainerId, signal: Signal, grace: Duration) -> Result<Exit> {

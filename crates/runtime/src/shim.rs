@@ -26,6 +26,7 @@ mod first;
 #[cfg(test)]
 mod golden;
 mod group;
+mod guard;
 mod helper;
 mod keeper;
 mod oci;

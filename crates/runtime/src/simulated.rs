@@ -4,6 +4,8 @@
 //! It obeys the same contract as the real ones, except for what needs a real process (`caps().real`
 //! is false). Dropping it loses everything, as a reboot would.
 
+mod container;
+mod guarding;
 mod script;
 
 pub use script::Script;
@@ -12,21 +14,22 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_daemon::{date_ms, lock};
 use futures::{FutureExt, StreamExt};
-use tokio::sync::{broadcast, watch};
-use tokio::task::AbortHandle;
+use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
 
 use crate::error::{Error, Result};
 use crate::exec::{ExecExit, ExecSession, ExecSpec};
-use crate::logs::{LogLine, LogQuery, LogStream, OutputStream};
+use crate::logs::{LogQuery, LogStream};
 use crate::observe::{
     Caps, Created, Event, EventStream, Exit, ExitSource, Observed, Started, State, Stats,
 };
 use crate::runtime::Runtime;
+use crate::simulated::container::Container;
 use crate::simulated::script::Plan;
 use crate::spec::{ContainerId, ContainerSpec, Limits, Mount, Signal};
 
@@ -56,21 +59,6 @@ pub enum ExecAnswer {
     Exit(u8, String),
     /// Runs until it is dropped.
     Hang,
-}
-
-struct Container {
-    spec: ContainerSpec,
-    pid: u32,
-    created_unix_ms: u64,
-    life: watch::Sender<Life>,
-    timer: Mutex<Option<AbortHandle>>,
-}
-
-#[derive(Clone, Copy)]
-struct Life {
-    state: State,
-    started_unix_ms: Option<u64>,
-    removed: bool,
 }
 
 impl SimulatedRuntime {
@@ -151,32 +139,6 @@ impl Inner {
     }
 }
 
-impl Container {
-    fn life(&self) -> Life {
-        *self.life.borrow()
-    }
-
-    fn observed(&self) -> Observed {
-        let life = self.life();
-        Observed {
-            id: self.spec.id.clone(),
-            state: life.state,
-            pid: life.state.exit().is_none().then_some(self.pid),
-            labels: self.spec.labels.clone(),
-            created_unix_ms: self.created_unix_ms,
-            started_unix_ms: life.started_unix_ms,
-        }
-    }
-}
-
-impl Drop for Container {
-    fn drop(&mut self) {
-        if let Some(timer) = lock(&self.timer).take() {
-            timer.abort();
-        }
-    }
-}
-
 fn refused(id: &ContainerId, reason: &dyn std::fmt::Display) -> Error {
     Error::Refused { id: id.clone(), action: "create", reason: reason.to_string() }
 }
@@ -228,16 +190,9 @@ impl Runtime for SimulatedRuntime {
                         return Err(refused(&spec.id, &"the script says so"));
                     }
                     let pid = u32::try_from(number % 4_000_000).unwrap_or(0) + 2;
-                    let life =
-                        Life { state: State::Created, started_unix_ms: None, removed: false };
-                    let container = Container {
-                        spec: spec.clone(),
-                        pid,
-                        created_unix_ms: date_ms(),
-                        life: watch::Sender::new(life),
-                        timer: Mutex::default(),
-                    };
-                    containers.insert(spec.id.clone(), Arc::new(container));
+                    let container = Arc::new(Container::new(spec.clone(), pid));
+                    guarding::guard(&self.inner, &container);
+                    containers.insert(spec.id.clone(), container);
                     (pid, true)
                 }
             }
@@ -288,6 +243,7 @@ impl Runtime for SimulatedRuntime {
 
     async fn signal(&self, id: &ContainerId, signal: Signal) -> Result<()> {
         let container = self.inner.get(id)?;
+        container.thaw();
         let plan = Plan::of(&container.spec, &self.inner.script());
         let deadly = signal == Signal::KILL
             || (!plan.ignore_stop && container.life().state == State::Running);
@@ -353,6 +309,7 @@ impl Runtime for SimulatedRuntime {
                 });
             }
         }
+        container.thaw();
         let program = exec.args.first().map(String::as_str).unwrap_or_default();
         let answer = lock(&self.inner.execs).get(program).cloned();
         let (text, exit) = match answer.unwrap_or_else(|| ExecAnswer::Exit(0, String::new())) {
@@ -376,28 +333,7 @@ impl Runtime for SimulatedRuntime {
             Ok(container) => container,
             Err(error) => return futures::stream::iter([Err(error)]).boxed(),
         };
-        let started = container.life().started_unix_ms.map(|ms| ms.saturating_mul(1_000_000));
-        let wanted = started.filter(|nanos| {
-            query.since_unix_nanos.is_none_or(|since| *nanos >= since) && query.tail != Some(0)
-        });
-        let line = wanted.map(|unix_nanos| {
-            let text = format!("simulated {id} started").into_bytes();
-            Ok(LogLine {
-                unix_nanos: unix_nanos.min(crate::process::unix_nanos()),
-                stream: OutputStream::Stdout,
-                text,
-                partial: false,
-            })
-        });
-        let lines = futures::stream::iter(line);
-        if !query.follow {
-            return lines.boxed();
-        }
-        let end = futures::stream::once(async move {
-            let mut life = container.life.subscribe();
-            let _ = life.wait_for(|life| life.state.exit().is_some() || life.removed).await;
-        });
-        lines.chain(end.filter_map(|()| async { None })).boxed()
+        container.logs(&query)
     }
 
     async fn stats(&self, id: Option<&ContainerId>) -> Result<Vec<Stats>> {
@@ -423,5 +359,22 @@ impl Runtime for SimulatedRuntime {
         let container = self.inner.get(id)?;
         let checked = ContainerSpec { limits: *limits, ..container.spec.clone() };
         checked.validate().map_err(|source| Error::Invalid { id: id.clone(), source })
+    }
+
+    async fn freeze(&self, id: &ContainerId, at_most: Duration) -> Result<()> {
+        let container = self.inner.get(id)?;
+        if container.life().state != State::Running {
+            return Err(Error::WrongState {
+                id: id.clone(),
+                state: "not running",
+                action: "freeze",
+            });
+        }
+        container.freeze(at_most);
+        Ok(())
+    }
+
+    async fn thaw(&self, id: &ContainerId) -> Result<bool> {
+        Ok(self.inner.get(id)?.thaw())
     }
 }

@@ -39,22 +39,22 @@ async fn started(bench: &dyn Bench, spec: &ContainerSpec) -> Observed {
     runtime.inspect(&spec.id).await.expect("inspect").expect("there")
 }
 
-fn shim_pid(bench: &dyn Bench, id: &ContainerId) -> Option<u32> {
+pub fn shim_pid(bench: &dyn Bench, id: &ContainerId) -> Option<u32> {
     lock_holder(&Folder::new(bench.folder(id))).expect("lock").filter(|pid| *pid != 0)
 }
 
-fn kill(pid: u32) {
+pub fn kill(pid: u32) {
     let pidfd = sys::pidfd_open(pid).expect("it lives");
     sys::pidfd_send_signal(pidfd.as_fd(), 9).expect("kill");
 }
 
-async fn kill_shim(bench: &dyn Bench, id: &ContainerId) {
+pub async fn kill_shim(bench: &dyn Bench, id: &ContainerId) {
     let pid = shim_pid(bench, id).expect("a shim");
     kill(pid);
     eventually("the shim is gone", || shim_pid(bench, id) != Some(pid)).await;
 }
 
-async fn gone(pid: u32) {
+pub async fn gone(pid: u32) {
     // It may stay a zombie until its new parent collects it.
     eventually("the process ended", || match fs::read_to_string(format!("/proc/{pid}/stat")) {
         Ok(stat) => stat.rsplit(')').next().is_some_and(|rest| rest.trim_start().starts_with('Z')),

@@ -13,6 +13,7 @@ use super::Backend;
 use super::files::Record;
 use super::protocol::{ExecRequest, Reply, Request, TerminalRequest};
 use crate::exec::{CopyFiles, TerminalSize};
+use crate::lease::Lease;
 use crate::observe::{Exit, ExitSource, State};
 use crate::process::ProcessId;
 use crate::spec::{ContainerSpec, ImageRoot, Limits, LogRotation, Mount, Options, Signal, Ulimit};
@@ -96,6 +97,7 @@ fn with_options() -> ContainerSpec {
         filled_later: false,
         checked_binds: Vec::new(),
         beside: None,
+        lease: None,
     };
     spec
 }
@@ -135,6 +137,7 @@ fn line<T: Serialize + DeserializeOwned>(name: &'static str, value: &T) -> Line 
 }
 
 fn lines() -> Vec<Line> {
+    let lease = Lease { files: vec!["/run/leases/a".into()], kill_after_ms: 25_000 };
     vec![
         line("spec.json", &spec()),
         line("spec-options.json", &with_options()),
@@ -181,6 +184,10 @@ fn lines() -> Vec<Line> {
         line("reply-exec-exited", &Reply::ExecExited { code: None, signal: Some(9) }),
         line("reply-wrong-state", &Reply::WrongState(State::Running)),
         line("reply-failed", &Reply::Failed("no such program".into())),
+        line("options-lease", &Options { lease: Some(lease), ..Options::default() }),
+        line("request-freeze", &Request::Freeze { at_most_ms: 100 }),
+        line("request-thaw", &Request::Thaw),
+        line("reply-thawed", &Reply::Thawed { was_frozen: true }),
     ]
 }
 

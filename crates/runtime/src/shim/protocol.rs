@@ -35,6 +35,13 @@ pub enum Request {
     /// Signal the process that this connection's `Exec` started; not answered. A shim of an older
     /// release hangs up instead, which kills the process.
     SignalExec(Signal),
+    /// Make its processes stand still. A shim of an older release hangs up instead.
+    Freeze {
+        /// Then they go on by themselves.
+        at_most_ms: u32,
+    },
+    /// Let them go on. A shim of an older release hangs up instead.
+    Thaw,
 }
 
 /// The terminal for an exec.
@@ -103,6 +110,11 @@ pub enum Reply {
         code: Option<u8>,
         /// Signal that ended it.
         signal: Option<u8>,
+    },
+    /// Answer to `Thaw`.
+    Thawed {
+        /// It stood still from `Freeze` until now.
+        was_frozen: bool,
     },
     /// It makes no sense in this state.
     WrongState(State),

@@ -5,6 +5,7 @@
 
 mod client;
 mod exec;
+mod guarding;
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -24,6 +25,7 @@ use crate::shim::output::Output;
 use crate::shim::protocol::{Reply, Request};
 use crate::shim::server::client::{Client, Read};
 use crate::shim::server::exec::Work;
+use crate::shim::server::guarding::Guards;
 use crate::shim::terminal;
 use crate::spec::Signal;
 use crate::sys;
@@ -59,6 +61,7 @@ pub struct Server {
     next_group: u64,
     /// Of an attended container.
     command: Command,
+    guards: Guards,
 }
 
 /// The command of an attended container, which an exec runs.
@@ -98,11 +101,13 @@ impl Server {
             next_client: 0,
             next_group: 0,
             command: Command::Awaited,
+            guards: Guards::default(),
         }
     }
 
     /// Serves until the container ended.
     pub fn serve(mut self) -> io::Result<()> {
+        self.begin_guarding();
         // A child may have ended before its signal was blocked.
         let mut ready = Ready {
             children: true,
@@ -184,6 +189,7 @@ impl Server {
         let mut ended = None;
         while let Some((pid, status)) = sys::collect_child() {
             let status = Status::of(status);
+            self.collected(pid, status.signal.is_some());
             if pid == self.record.init.pid && self.init.ours {
                 ended = Some(status);
             }
@@ -228,6 +234,7 @@ impl Server {
     fn finish(mut self, status: Status) -> io::Result<()> {
         let status = if let Command::Ended(status) = self.command { status } else { status };
         let at_unix_ms = date_ms();
+        self.end_guarding();
         if self.handle.spec.options.tty {
             self.output.drain_until(|| terminal::is_finished(&self.handle.folder))?;
         }
@@ -281,7 +288,12 @@ impl Server {
     }
 
     fn handle_request(&mut self, key: u64, request: Request, fds: Vec<OwnedFd>) {
+        // Signals and new processes do not wait for a freeze: who asked for that learns that it ended early.
+        let needs_thawing = !matches!(request, Request::State | Request::Wait);
+        let was_frozen = needs_thawing && self.thaw();
         let reply = match request {
+            Request::Freeze { at_most_ms } => self.freeze(Duration::from_millis(at_most_ms.into())),
+            Request::Thaw => Reply::Thawed { was_frozen },
             Request::Start => self.start(),
             Request::Kill(signal) => {
                 if self.signal_command(signal) {

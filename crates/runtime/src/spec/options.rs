@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::lease::Lease;
 use crate::spec::InvalidSpec;
 
 /// Most containers use none of it. A release may add fields: what an older one wrote reads as before.
@@ -75,6 +76,9 @@ pub struct Options {
     /// It has the processes, the network and the IPC of this process of the machine, in place of its own.
     #[serde(skip_serializing_if = "unset")]
     pub beside: Option<u32>,
+    /// It is killed when this has ended, with all that runs in it and beside it.
+    #[serde(skip_serializing_if = "unset")]
+    pub lease: Option<Lease>,
 }
 
 /// A limit as `setrlimit` knows it; `None` is no limit.
@@ -96,6 +100,9 @@ impl Options {
     pub(super) fn validate(&self) -> Result<(), InvalidSpec> {
         if !(-1000..=1000).contains(&self.oom_score_adj) {
             return Err(InvalidSpec::new("options.oom_score_adj", "must be -1000 to 1000"));
+        }
+        if self.lease.iter().flat_map(|lease| &lease.files).any(|file| !file.is_absolute()) {
+            return Err(InvalidSpec::new("options.lease.files", "must be absolute paths"));
         }
         for name in self.cap_add.iter().chain(&self.cap_drop) {
             if name != "ALL" && super::capabilities::named(name).is_none() {
