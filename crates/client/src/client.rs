@@ -339,6 +339,15 @@ calls! {
     Write remove_volume: RemoveVolumeRequest -> pb::RemoveVolumeResponse;
     Write move_volume: MoveVolumeRequest -> pb::MoveVolumeResponse;
     Write reset_volume: ResetVolumeRequest -> pb::ResetVolumeResponse;
+    Write finish_volume: FinishVolumeRequest -> pb::FinishVolumeResponse;
+    Write back_up_volume: BackUpVolumeRequest -> pb::BackUpVolumeResponse;
+    Read list_backups: ListBackupsRequest -> pb::ListBackupsResponse;
+    Write restore_volume: RestoreVolumeRequest -> pb::RestoreVolumeResponse;
+    Write take_over_volume: TakeOverVolumeRequest -> pb::TakeOverVolumeResponse;
+    Write roll_back_data: RollBackDataRequest -> pb::RollBackDataResponse;
+    Read get_data_settings: GetDataSettingsRequest -> pb::GetDataSettingsResponse;
+    Write update_data_settings: UpdateDataSettingsRequest -> pb::UpdateDataSettingsResponse;
+    Read get_backup_key: GetBackupKeyRequest -> pb::GetBackupKeyResponse;
     Read list_files: ListFilesRequest -> pb::ListFilesResponse;
     Write create_file: CreateFileRequest -> pb::CreateFileResponse;
     Write update_file: UpdateFileRequest -> pb::UpdateFileResponse;

@@ -4,6 +4,7 @@
 //! stale. A refused command changes nothing; a plan is checked step by step.
 
 mod certificates;
+mod data;
 mod ingress;
 mod job;
 mod managers;
@@ -144,6 +145,7 @@ impl Step<'_> {
             }
             Command::ChangeIngress(change) => self.change_ingress(change),
             Command::ChangeCertificates(change) => self.change_certificates(change),
+            Command::ChangeData { change, at_ms } => self.change_data(change, *at_ms),
         }
     }
 

@@ -26,6 +26,7 @@ use crate::security::Secure;
 use crate::spec::{ServiceSpec, Strategy};
 use crate::task::Observed;
 use crate::user::UserChange;
+use crate::volume::change::DataChange;
 use crate::volume::moving::{Copied, Source};
 use crate::volume::{PartCopy, PartName, VolumeSpec};
 
@@ -258,6 +259,12 @@ pub enum Command {
     },
     ChangeIngress(#[serde(with = "crate::named")] IngressChange),
     ChangeCertificates(#[serde(with = "crate::named")] CertificateChange),
+    /// Second copies, snapshots, backups and restores of volumes.
+    ChangeData {
+        #[serde(with = "crate::named")]
+        change: DataChange,
+        at_ms: u64,
+    },
 }
 
 /// A volume that a service needs.

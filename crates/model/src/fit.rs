@@ -14,7 +14,7 @@ use crate::node::{Availability, Generic, Node, NodeState};
 use crate::spec::{Port, Resources, TaskSpec};
 use crate::state::State;
 use crate::task::{Desired, Observed, Task};
-use crate::understanding::{KNOWS_VOLUMES, encrypts, has_router, is_understood};
+use crate::understanding::{KNOWS_COPIES, KNOWS_VOLUMES, encrypts, has_router, is_understood};
 
 /// Named generic resources a task gets, by kind.
 pub type Names = Vec<(String, Vec<String>)>;
@@ -171,6 +171,12 @@ pub fn fixed(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle>
 pub fn beyond(state: &State, node: &Node, spec: &TaskSpec) -> Option<Obstacle> {
     let knows_volumes = || node.description.understands() >= KNOWS_VOLUMES;
     if !is_understood(node, spec) || state.uses_volume_objects(spec) && !knows_volumes() {
+        return Some(Obstacle::Older);
+    }
+    if spec.uses_volumes()
+        && state.uses_btrfs(spec)
+        && node.description.understands() < KNOWS_COPIES
+    {
         return Some(Obstacle::Older);
     }
     let options = &spec.container.options;

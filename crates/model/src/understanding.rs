@@ -9,8 +9,8 @@ use crate::spec::{ContainerOptions, TaskSpec};
 
 /// What workers of this release understand. A release whose specs can say something new raises it, and
 /// tells in [`TaskSpec::needs`] which specs do. 0: 0.1.0; 1: options of containers; 2: no network
-/// or the node's, ports of UDP, secrets and configs; 3: parts of volumes; 4: routes.
-pub const UNDERSTANDS: u32 = KNOWS_ROUTES;
+/// or the node's, ports of UDP, secrets and configs; 3: parts of volumes; 4: routes; 5: btrfs, second copies and backups.
+pub const UNDERSTANDS: u32 = KNOWS_COPIES;
 
 /// From this one on workers say whether they have a router, and how they encrypt.
 const TELLS_OF_NETWORKS: u32 = 2;
@@ -18,6 +18,8 @@ const TELLS_OF_NETWORKS: u32 = 2;
 pub const KNOWS_VOLUMES: u32 = 3;
 /// From this one on workers serve routes, and let requests reach their tasks. No spec needs it.
 pub const KNOWS_ROUTES: u32 = 4;
+/// From this one on workers keep parts on btrfs, hold second copies and make backups.
+pub const KNOWS_COPIES: u32 = 5;
 
 const LABEL: &str = "cluster.understands";
 /// Where the worker has a router for its tasks: the largest packet that its machine sends to others.

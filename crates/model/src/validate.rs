@@ -26,7 +26,7 @@ pub use admission::admission;
 pub use ingress::{host, ingress_settings, pause_message, route, routing};
 pub use options::CAPABILITIES;
 pub use placement::CONSTRAINT_BYTES_MAX;
-pub use volume::{VOLUME_SIZE_MIN, volume};
+pub use volume::{VOLUME_SIZE_MIN, data_settings, volume};
 
 use crate::network::{self, NetworkSpec};
 use crate::spec::{Disconnect, ServiceSpec, TaskSpec};

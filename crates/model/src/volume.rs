@@ -7,9 +7,15 @@
 //!
 //! Volumes that services of earlier releases use have no such object, see [`plain`].
 
+pub mod backups;
+pub mod change;
+pub mod copies;
 mod finding;
+mod holding;
 pub mod moving;
 mod plain;
+pub mod protection;
+pub mod restoring;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,7 +30,11 @@ use crate::id::{NodeId, TaskId};
 use crate::service::Service;
 use crate::spec::{MountKind, TaskSpec};
 use crate::task::{Observed, Task};
+use backups::Backups;
+use copies::SecondCopy;
 use moving::{Transfer, Trouble};
+use protection::{Form, Protection};
+use restoring::{Aside, Restore, Snapshot};
 
 pub(crate) use plain::PlainPart;
 
@@ -43,6 +53,8 @@ pub struct VolumeSpec {
     /// Room for each part, taken at once and never exceeded; 0: what the node's disk has.
     #[serde(skip_serializing_if = "unset")]
     pub size_bytes: u64,
+    #[serde(skip_serializing_if = "unset")]
+    pub protection: Protection,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +109,36 @@ pub struct Part {
     /// Why it did not get to another node.
     #[serde(default, skip_serializing_if = "unset")]
     pub trouble: Option<Trouble>,
+    /// How its copy is stored. None: as the size of its volume says, see [`Volume::form`].
+    #[serde(default, skip_serializing_if = "unset")]
+    pub form: Option<Form>,
+    #[serde(default, skip_serializing_if = "unset")]
+    pub second: Option<SecondCopy>,
+    /// As its home reports them, the oldest first.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub snapshots: Vec<Snapshot>,
+    #[serde(default, skip_serializing_if = "unset")]
+    pub asides: Vec<Aside>,
+    #[serde(default, skip_serializing_if = "unset")]
+    pub backups: Backups,
+    #[serde(default, skip_serializing_if = "unset")]
+    pub restore: Option<Restore>,
+    /// How the last restore ended, or its last try.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub restored: Option<Outcome>,
+    /// Its home was removed, and a second copy or backup may bring it back. `home` names no node then.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub lost: bool,
+}
+
+/// How a piece of work ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Outcome {
+    pub ticket: u64,
+    pub at_ms: u64,
+    #[serde(default, skip_serializing_if = "unset")]
+    pub error: Option<String>,
 }
 
 /// A copy of a part, in a folder of its own on some node.
@@ -143,11 +185,26 @@ impl Volume {
 
 impl Part {
     pub fn new(home: NodeId, epoch: u64) -> Self {
-        Self { home, epoch, tasks: BTreeSet::new(), written: false, transfer: None, trouble: None }
+        Self {
+            home,
+            epoch,
+            tasks: BTreeSet::new(),
+            written: false,
+            transfer: None,
+            trouble: None,
+            form: None,
+            second: None,
+            snapshots: Vec::new(),
+            asides: Vec::new(),
+            backups: Backups::default(),
+            restore: None,
+            restored: None,
+            lost: false,
+        }
     }
 
     /// A container may still write it.
-    pub(crate) fn is_held(&self) -> bool {
+    pub fn is_held(&self) -> bool {
         !self.tasks.is_empty() && !is(Mutant::CopiedTooEarly)
     }
 
@@ -158,7 +215,11 @@ impl Part {
             at_ms: transfer.begun_at_ms,
             message: "the managers were recovered meanwhile".to_owned(),
         });
+        let second = self.second.clone().map(SecondCopy::recovered);
         Self {
+            second,
+            backups: Backups { run: None, ..self.backups.clone() },
+            restore: self.restore.clone().filter(|restore| restore.is_needed),
             // Its first task may have run since.
             written: self.epoch > 0,
             transfer: None,
@@ -169,7 +230,12 @@ impl Part {
 
     /// No task may begin with it at present.
     pub fn is_closed(&self) -> bool {
-        self.epoch == 0 || self.transfer.as_ref().is_some_and(|transfer| transfer.closed)
+        self.epoch == 0
+            || self.lost
+            || self.transfer.as_ref().is_some_and(|transfer| transfer.closed)
+            || self.restore.as_ref().is_some_and(|restore| !restore.is_dump())
+            || self.backups.run.as_ref().is_some_and(|run| run.stops)
+            || self.takeover().is_some_and(|takeover| takeover.cause == copies::Cause::Failed)
     }
 }
 

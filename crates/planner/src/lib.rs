@@ -14,6 +14,7 @@ mod budget;
 pub mod ca_rotation;
 pub mod checks;
 pub mod cron;
+pub mod data;
 mod draft;
 mod drain;
 pub mod explain;

@@ -47,7 +47,11 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
         let troubles = parts.iter().filter_map(|(.., part)| part.trouble.as_ref());
         let tried: Vec<NodeId> = troubles.map(|trouble| trouble.to).collect();
         let seen = schedule::inspect_with(&unbound, task, coming, &tried, view.now_ms);
-        let Some(to) = seen.and_then(|seen| seen.next).map(|next| next.node.id) else {
+        // A second copy lacks only the last writes.
+        let second = parts.iter().find_map(|(.., part)| part.second.as_ref()).map(|it| it.node);
+        let suitable = seen.iter().flat_map(|seen| &seen.tally.suitable).map(|node| node.id);
+        let second = suitable.into_iter().find(|id| Some(*id) == second && !tried.contains(id));
+        let Some(to) = second.or(seen.and_then(|seen| seen.next).map(|next| next.node.id)) else {
             nowhere.insert(kind);
             continue;
         };
@@ -117,7 +121,7 @@ fn misplaced<'a>(
                 home.state == NodeState::Ready && (drained || !is_kept && unfit())
             })
         };
-        if part.transfer.is_some() || part.epoch == 0 || !leaves(part) {
+        if !part.is_settled() || !leaves(part) {
             continue;
         }
         let until = |span_ms| due(view.now_ms, part.trouble.as_ref()?.at_ms, span_ms);
@@ -133,7 +137,7 @@ fn misplaced<'a>(
 
 /// What of a task's data can move: what it has, and before it has any what it will get. A slot may have begun with
 /// another one's part, and would get its own by now.
-fn parts_of<'a>(
+pub(crate) fn parts_of<'a>(
     state: &'a State,
     service: &'a Service,
     task: &'a Task,

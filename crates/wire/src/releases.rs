@@ -7,8 +7,10 @@ use crate::contacts;
 
 /// What managers of this release understand. A release whose requests can say something new raises it, and says in
 /// `client/src/client/older.rs` which do. Up to 3 it is what workers understand of specs; 4: a new service that replaces
-/// one; 5: dependencies and roles of machines; 6: routes.
-pub const UNDERSTANDS: u32 = KNOWS_ROUTES;
+/// one; 5: dependencies and roles of machines; 6: routes; 7: protection of volumes, live imports.
+pub const UNDERSTANDS: u32 = PROTECTS_VOLUMES;
+/// From this one on managers know second copies, snapshots and backups.
+pub const PROTECTS_VOLUMES: u32 = 7;
 /// From this one on managers know routes.
 pub const KNOWS_ROUTES: u32 = 6;
 /// From this one on managers queue changes of services, and know what `node.role` means.

@@ -441,6 +441,15 @@ usual! {
     get_route_ca(GetRouteCaRequest) -> GetRouteCaResponse: |_, _| pb::GetRouteCaResponse { certificate: "PEM\n".into() };
     get_ingress_settings(GetIngressSettingsRequest) -> GetIngressSettingsResponse: |_, _| Default::default();
     update_ingress_settings(UpdateIngressSettingsRequest) -> UpdateIngressSettingsResponse: |_, _| Default::default();
+    finish_volume(FinishVolumeRequest) -> FinishVolumeResponse: |_, _| Default::default();
+    back_up_volume(BackUpVolumeRequest) -> BackUpVolumeResponse: |_, _| Default::default();
+    list_backups(ListBackupsRequest) -> ListBackupsResponse: |_, _| Default::default();
+    restore_volume(RestoreVolumeRequest) -> RestoreVolumeResponse: |_, _| Default::default();
+    take_over_volume(TakeOverVolumeRequest) -> TakeOverVolumeResponse: |_, _| Default::default();
+    roll_back_data(RollBackDataRequest) -> RollBackDataResponse: |_, _| Default::default();
+    get_data_settings(GetDataSettingsRequest) -> GetDataSettingsResponse: |_, _| Default::default();
+    update_data_settings(UpdateDataSettingsRequest) -> UpdateDataSettingsResponse: |_, _| Default::default();
+    get_backup_key(GetBackupKeyRequest) -> GetBackupKeyResponse: |_, _| Default::default();
     set_hook(SetHookRequest) -> SetHookResponse: |_, _| pb::SetHookResponse { url: "https://a.test/KEY".into() };
     list_images(ListImagesRequest) -> ListImagesResponse: |script, _| {
         pb::ListImagesResponse { nodes: script.images.clone() }

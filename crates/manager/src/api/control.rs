@@ -31,6 +31,7 @@ use cluster_pb::control::v1::control_server::Control;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::volumes::{backups, copies};
 use crate::access::peer_of;
 use crate::context::Context;
 
@@ -106,6 +107,15 @@ control! {
     volumes::remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
     volumes::move_volume(MoveVolumeRequest) -> MoveVolumeResponse;
     volumes::reset_volume(ResetVolumeRequest) -> ResetVolumeResponse;
+    volumes::finish_volume(FinishVolumeRequest) -> FinishVolumeResponse;
+    backups::back_up_volume(BackUpVolumeRequest) -> BackUpVolumeResponse;
+    backups::list_backups(ListBackupsRequest) -> ListBackupsResponse;
+    backups::restore_volume(RestoreVolumeRequest) -> RestoreVolumeResponse;
+    copies::take_over_volume(TakeOverVolumeRequest) -> TakeOverVolumeResponse;
+    copies::roll_back_data(RollBackDataRequest) -> RollBackDataResponse;
+    backups::get_data_settings(GetDataSettingsRequest) -> GetDataSettingsResponse;
+    backups::update_data_settings(UpdateDataSettingsRequest) -> UpdateDataSettingsResponse;
+    backups::get_backup_key(GetBackupKeyRequest) -> GetBackupKeyResponse;
     secrets::list_files(ListFilesRequest) -> ListFilesResponse;
     secrets::create_file(CreateFileRequest) -> CreateFileResponse;
     secrets::update_file(UpdateFileRequest) -> UpdateFileResponse;

@@ -7,7 +7,7 @@ use cluster_model::mutants::{Mutant, is};
 use cluster_model::{Changes, State};
 use tokio::time::Instant;
 
-use super::Dispatch;
+use super::{Dispatch, volumes};
 
 /// Every session gets every delta of endpoints, so deltas that come one after the other are put
 /// together, the longer the more sessions there are: this much for each. With a few workers that is
@@ -60,6 +60,10 @@ fn route(dispatch: &Dispatch, old: &State, new: &State, changes: &Changes) {
                 }
             }
         }
+    }
+    if new.has_had_protection() {
+        // Orders name other nodes' addresses, the tasks that make or read dumps, and credentials.
+        volumes::wake_protected(old, new, changes).for_each(|node| sessions.wake(node));
     }
     for state in [old, new] {
         let discards = state.discards().filter(|_| changes.discards).map(|(node, _)| node);

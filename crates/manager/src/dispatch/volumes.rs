@@ -1,11 +1,15 @@
 //! What a worker has to know of volumes: what its tasks get, and what it has to do beside them.
 
+mod protection;
+mod reports;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster_model::understanding::KNOWS_VOLUMES;
 use cluster_model::volume::moving::{Copied, Sending};
-use cluster_model::volume::{PartCopy, PartName, Volume};
+use cluster_model::volume::protection::Form;
+use cluster_model::volume::{Part, PartCopy, PartName, Volume};
 use cluster_model::{Command, NodeId, State, Task};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
@@ -15,6 +19,8 @@ use cluster_raft::RaftNode;
 use super::images::{ImageRequests, with_digest};
 use crate::clock::ClusterClock;
 use crate::store;
+use protection::Named;
+pub use protection::{repository, wake_protected};
 
 /// A listing of volumes waits this long for the slowest node.
 const MEASURING: Duration = Duration::from_secs(2);
@@ -31,7 +37,8 @@ pub fn of_task(state: &State, task: &Task) -> Vec<pb::TaskVolume> {
         copy: Some(copy(&volume.copy(name, part, kept.epoch))),
         written: kept.written,
         alone: volume.is_written_alone(service) && spec.writes_volume(name),
-        size_bytes: volume.spec.size_bytes,
+        size_bytes: volume.spec.size_of(kept.form),
+        btrfs: kept.is_btrfs(),
         ..pb::TaskVolume::default()
     });
     let mounted = spec.volumes().filter_map(|name| {
@@ -44,42 +51,52 @@ pub fn of_task(state: &State, task: &Task) -> Vec<pb::TaskVolume> {
 
 pub fn work(state: &State, node: NodeId) -> pb::VolumeWork {
     let discard = state.discards().filter(|(of, _)| *of == node);
-    pb::VolumeWork {
+    let mut work = pb::VolumeWork {
         send: state.sendings(node).filter_map(|sending| send(state, &sending)).collect(),
         receive: receive(state, node),
         discard: discard.map(|(_, of)| copy(of)).collect(),
         sizes: sizes(state, node),
+        ..pb::VolumeWork::default()
+    };
+    if state.has_had_protection() {
+        protection::add(state, node, &mut work);
     }
+    work
 }
 
 fn receive(state: &State, node: NodeId) -> Vec<pb::ReceivePart> {
     let coming = state.transfers().filter(|(.., transfer)| transfer.to == node);
-    let receive = coming.map(|(name, volume, part, kept, transfer)| {
-        let specs = state.followers(kept, node).filter_map(|task| {
-            let service = state.service(task.service)?;
-            service.task_spec(task.revision)
-        });
-        let images: BTreeSet<String> = specs.map(|spec| with_digest(&spec.container)).collect();
-        pb::ReceivePart {
-            ticket: transfer.ticket,
-            to: Some(copy(&volume.copy(name, part, transfer.epoch))),
-            size_bytes: volume.spec.size_bytes,
-            from_node_id: transfer.from(kept).to_string(),
-            images: images.into_iter().collect(),
-        }
+    let receive = coming.map(|(name, volume, part, kept, transfer)| pb::ReceivePart {
+        ticket: transfer.ticket,
+        to: Some(copy(&volume.copy(name, part, transfer.epoch))),
+        size_bytes: volume.spec.size_bytes,
+        from_node_id: transfer.from(kept).to_string(),
+        images: images_of(state, kept, node),
+        btrfs: transfer.form == Some(Form::Btrfs),
     });
     receive.collect()
 }
 
+/// What the tasks that have a part would need on another node.
+fn images_of(state: &State, part: &Part, node: NodeId) -> Vec<String> {
+    let specs = state.followers(part, node).filter_map(|task| {
+        let service = state.service(task.service)?;
+        service.task_spec(task.revision)
+    });
+    let images: BTreeSet<String> = specs.map(|spec| with_digest(&spec.container)).collect();
+    images.into_iter().collect()
+}
+
 /// What the data takes on its nodes, as far as they answer soon.
 pub async fn measure(workers: &ImageRequests, state: &State) -> Measured {
-    let volumes = state.volumes();
-    let kept = volumes.flat_map(|(name, volume)| {
-        let there =
-            volume.parts.iter().filter(|(_, kept)| kept.epoch > 0 && !state.is_down(kept.home));
-        there.map(move |(part, kept)| {
-            let copy = Some(copy(&volume.copy(name, *part, kept.epoch)));
-            (kept.home, pb::SizedPart { copy, size_bytes: volume.spec.size_bytes })
+    let kept = protection::parts(state).flat_map(|part| {
+        let Named { volume, kept, .. } = part;
+        let own = (kept.epoch > 0 && !kept.lost).then_some((kept.home, kept.epoch));
+        let second = kept.second.as_ref().map(|second| (second.node, second.epoch));
+        let there = own.into_iter().chain(second).filter(|(node, _)| !state.is_down(*node));
+        there.map(move |(node, epoch)| {
+            let (copy, size_bytes) = (part.copy(epoch), volume.spec.size_of(kept.form));
+            (node, pb::SizedPart { copy, size_bytes, ..pb::SizedPart::default() })
         })
     });
     let (homes, parts): (BTreeSet<NodeId>, Vec<pb::SizedPart>) = kept.unzip();
@@ -99,15 +116,15 @@ pub async fn measure(workers: &ImageRequests, state: &State) -> Measured {
 }
 
 fn sizes(state: &State, node: NodeId) -> Vec<pb::SizedPart> {
-    let sized = state.volumes().filter(|(_, volume)| volume.spec.size_bytes > 0);
-    let parts = sized.flat_map(|(name, volume)| {
-        let here = volume.parts.iter().filter(move |(_, kept)| kept.home == node && kept.written);
-        here.map(move |(part, kept)| pb::SizedPart {
-            copy: Some(copy(&volume.copy(name, *part, kept.epoch))),
-            size_bytes: volume.spec.size_bytes,
-        })
+    let here = protection::parts(state).filter(|it| it.kept.home == node && it.kept.written);
+    let parts = here.map(|part| pb::SizedPart {
+        copy: part.copy(part.kept.epoch),
+        size_bytes: part.volume.spec.size_of(part.kept.form),
+        snapshots: part.volume.spec.protection.snapshots_kept(),
+        known_snapshots: part.kept.snapshots.iter().map(|snapshot| snapshot.number).collect(),
+        asides: part.asides(node),
     });
-    parts.collect()
+    parts.filter(|part| part.size_bytes > 0).collect()
 }
 
 /// None while the receiving node cannot take it.
@@ -117,7 +134,10 @@ fn send(state: &State, sending: &Sending<'_>) -> Option<pb::SendPart> {
     if to.description.understands() < KNOWS_VOLUMES {
         return None;
     }
-    let of = |epoch| Some(copy(&sending.of.copy(sending.volume, sending.name, epoch)));
+    let (volume, kept) = (sending.of, sending.part);
+    let part = Named { name: sending.volume, volume, part: sending.name, kept };
+    let of = |epoch| part.copy(epoch);
+    let is_converted = volume.form(kept) != volume.spec.form(transfer.form);
     Some(pb::SendPart {
         ticket: transfer.ticket,
         from: of(sending.part.epoch),
@@ -127,8 +147,10 @@ fn send(state: &State, sending: &Sending<'_>) -> Option<pb::SendPart> {
         address: to.description.address.clone(),
         mesh_port: to.description.mesh_port.into(),
         last: sending.last,
-        size_bytes: sending.of.spec.size_bytes,
-        written: sending.part.written,
+        size_bytes: volume.spec.size_of(kept.form),
+        written: kept.written,
+        btrfs: kept.is_btrfs(),
+        stored: is_converted.then(|| part.stored(transfer.epoch, transfer.form)),
     })
 }
 
@@ -143,6 +165,21 @@ fn copy(copy: &PartCopy) -> pb::PartCopy {
 
 /// Records what a worker did. It repeats its report until the work that it is sent reflects it.
 pub async fn record(raft: &RaftNode, clock: &ClusterClock, node: NodeId, report: pb::VolumeReport) {
+    let at_ms = clock.now_ms();
+    let changes = raft.look(|view| reports::changes(&view.state, node, &report, at_ms));
+    let changes = changes.into_iter().map(|change| Command::ChangeData { change, at_ms });
+    for command in changes.chain(moved(raft, node, report, at_ms)).collect::<Vec<_>>() {
+        if let Err(failure) = store::propose(raft, command).await {
+            tracing::debug!(node_id = %node, reason = %failure, "could not record a volume report; the worker repeats it");
+        }
+    }
+}
+
+/// What a report says of moves and discards, if anything.
+fn moved(raft: &RaftNode, node: NodeId, report: pb::VolumeReport, at_ms: u64) -> Option<Command> {
+    if report.copied.is_empty() && report.discarded.is_empty() {
+        return None;
+    }
     let copied = {
         // Kept no longer than that: it keeps alive what changes after it.
         let state = raft.view().state;
@@ -157,11 +194,7 @@ pub async fn record(raft: &RaftNode, clock: &ClusterClock, node: NodeId, report:
         let pb::PartCopy { volume, volume_id, part, epoch } = copy;
         Some(PartCopy { volume, volume_id, part: part.parse().ok()?, epoch })
     });
-    let (discarded, at_ms) = (discarded.collect(), clock.now_ms());
-    let command = Command::RecordVolumes { node, copied, discarded, at_ms };
-    if let Err(failure) = store::propose(raft, command).await {
-        tracing::debug!(node_id = %node, reason = %failure, "could not record a volume report; the worker repeats it");
-    }
+    Some(Command::RecordVolumes { node, copied, discarded: discarded.collect(), at_ms })
 }
 
 /// The tasks that use the part are stopped next, which must not happen if the other node cannot run them any more.

@@ -1,13 +1,18 @@
-//! Ends moves of volumes' data that wait for a node that is down.
+//! Looks after the data of volumes: ends moves that wait for a node that is down, and proposes what protects it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use cluster_model::{Command, State};
+use cluster_planner::Now;
 
 use crate::context::Context;
+use crate::ids::mint;
 
 /// Short compared with the time until a node counts as down.
 const PERIOD: Duration = Duration::from_secs(1);
 
 pub async fn run(context: Context) -> anyhow::Result<()> {
+    let leads_since = Instant::now();
     loop {
         tokio::time::sleep(PERIOD).await;
         let state = context.raft.view().state;
@@ -16,6 +21,20 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
                 Ok(_) => tracing::info!("data of volumes stays where it is: a node went down"),
                 Err(failure) => tracing::warn!(reason = %failure, "a move of data is not ended"),
             }
+        }
+        protect(&context, &state, leads_since).await;
+    }
+}
+
+async fn protect(context: &Context, state: &State, leads_since: Instant) {
+    let clock = context.clock.reading();
+    let (date_ms, leads_since_ms) = (context.clock.date_ms(), clock.at_ms(leads_since));
+    let now = Now { ms: clock.now_ms(), date_ms, leads_since_ms, set: clock.set };
+    for change in cluster_planner::data::plan(state, now, &mut mint) {
+        tracing::debug!(?change, "data of a volume is looked after");
+        let at_ms = context.clock.now_ms();
+        if let Err(failure) = context.propose(Command::ChangeData { change, at_ms }).await {
+            tracing::debug!(reason = %failure, "a change for the data of a volume came too late");
         }
     }
 }

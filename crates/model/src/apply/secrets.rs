@@ -121,6 +121,9 @@ impl Step<'_> {
         let coming = self.state.queue().filter(will_use_it).map(QueuedChange::name);
         let mut users: Vec<&str> = users.chain(coming).take(USERS_NAMED).collect();
         users.dedup();
+        if kind == FileKind::Secret && self.state.data_settings().backup_credentials == name {
+            users.push("the cluster's backups");
+        }
         if !users.is_empty() {
             return Err(Refusal::FileInUse {
                 kind: kind.name().to_owned(),

@@ -1,9 +1,9 @@
 //! Volumes: made, bound to the node of their first task, moved; and the only commands that end data.
 
+mod changing;
 mod moves;
 mod parts;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -16,6 +16,7 @@ use crate::service::Service;
 use crate::spec::{MountKind, ServiceSpec};
 use crate::state::State;
 use crate::task::{Desired, Task};
+use crate::understanding::KNOWS_COPIES;
 use crate::validate::{self, Invalid};
 use crate::volume::moving::{Source, Transfer};
 use crate::volume::{Part, PartName, Per, Volume, VolumeSpec};
@@ -35,6 +36,7 @@ impl Step<'_> {
         if self.state.volume(name).is_some() || self.state.is_plain_volume(name) {
             return Err(Refusal::NameTaken { kind: "volume".into(), name: name.to_owned() });
         }
+        self.check_protection(spec)?;
         let mut volume = Volume {
             id: self.index,
             created_at_ms: at_ms,
@@ -44,7 +46,10 @@ impl Step<'_> {
             parts: OrdMap::new(),
         };
         if let Some((source, ticket)) = from {
-            self.working_node(source.node)?;
+            let node = self.working_node(source.node)?;
+            if spec.protection.needs_btrfs() && node.description.understands() < KNOWS_COPIES {
+                return Err(Refusal::NotNow(format!("upgrade the worker of {} first", node.name)));
+            }
             let part = match spec.per {
                 None | Some(Per::Slot) => PartName::Slot(1),
                 Some(Per::Node) => PartName::Node(source.node),
@@ -57,9 +62,14 @@ impl Step<'_> {
                 begun_at_ms: at_ms,
                 closed: true,
                 source: Some(source.clone()),
+                form: spec.new_form(),
+                awaits_finish: false,
             };
             let coming = Part { transfer: Some(transfer), ..Part::new(source.node, 0) };
             volume.parts.insert(part, coming);
+        }
+        if !spec.protection.is_none() {
+            self.state.begin_protection();
         }
         self.state.put_volume(name, volume);
         Ok(Reply::Done)
@@ -109,55 +119,6 @@ impl Step<'_> {
         done
     }
 
-    pub(super) fn update_volume(
-        &mut self,
-        name: &str,
-        spec: &VolumeSpec,
-    ) -> Result<Reply, Refusal> {
-        validate::volume(name, spec).map_err(Refusal::Invalid)?;
-        let present = self.existing_volume(name)?;
-        let immutable = |field: &str| Err(Refusal::Immutable { field: field.to_owned() });
-        if present.spec.options != spec.options {
-            return immutable("options");
-        }
-        let begins = present.spec.size_bytes == 0 && spec.size_bytes > 0;
-        if spec.size_bytes < present.spec.size_bytes || begins && !present.parts.is_empty() {
-            let problem =
-                "volumes with a size grow, and never shrink; those without have none".to_owned();
-            return Err(Refusal::Invalid(Invalid { field: "size".to_owned(), problem }));
-        }
-        if present.spec.per != spec.per && !present.parts.is_empty() {
-            return immutable("per");
-        }
-        if let Some(node) = self.lacks_room_to_grow(present, spec.size_bytes) {
-            let problem = format!(
-                "the disk of {} has no room for that beside the other volumes; choose less, or move data away \
-                 with `clusterctl volume move`",
-                node.name
-            );
-            return Err(Refusal::Invalid(Invalid { field: "size".to_owned(), problem }));
-        }
-        self.state.edit_volume(name, |volume| volume.spec = spec.clone());
-        Ok(Reply::Done)
-    }
-
-    /// A home of the volume whose disk would be too small.
-    fn lacks_room_to_grow(&self, volume: &Volume, size_bytes: u64) -> Option<&Node> {
-        let more = u128::from(size_bytes.saturating_sub(volume.spec.size_bytes));
-        if more == 0 {
-            return None;
-        }
-        let mut parts: BTreeMap<NodeId, u128> = BTreeMap::new();
-        volume.parts.values().for_each(|part| *parts.entry(part.home).or_default() += 1);
-        let is_short = |(home, count): (NodeId, u128)| {
-            let node = self.state.node(home)?;
-            let room = node.description.volume_room()?;
-            let wanted = self.state.volume_bytes(home).saturating_add(more.saturating_mul(count));
-            (wanted > u128::from(room)).then_some(node)
-        };
-        parts.into_iter().find_map(is_short)
-    }
-
     pub(super) fn remove_volume(&mut self, name: &str, at_ms: u64) -> Result<Reply, Refusal> {
         let volume = self.existing_volume(name)?.clone();
         let users = self.state.users_of_volume(name).map(|service| service.spec.name.clone());
@@ -200,7 +161,7 @@ impl Step<'_> {
     ) -> Result<Reply, Refusal> {
         let (_, kept) = self.existing_part(name, part)?;
         // What runs on a silent node is given up with the data, and what is being stopped ends before it goes.
-        let holders = kept.tasks.iter().filter(|_| !self.state.is_down(kept.home));
+        let holders = kept.tasks.iter().filter(|_| !self.state.is_away(kept));
         let wanted = holders.filter_map(|id| self.state.task(*id)).filter(|task| task.is_wanted());
         let services = wanted.filter_map(|task| self.state.service(task.service));
         let names = services.take(NAMED);
@@ -211,13 +172,13 @@ impl Step<'_> {
             let before = rollout.and_then(|rollout| service.task_spec(rollout.from));
             !service.removed && before.is_some_and(|spec| spec.volumes().any(|used| used == name))
         };
-        if !self.state.is_down(kept.home) {
+        if !self.state.is_away(kept) {
             let services = self.state.services().filter(goes_back).take(NAMED);
             names.extend(services.map(|service| service.spec.name.clone()));
         }
         names.dedup();
         refuse_if_used(&format!("{name}/{part}"), names)?;
-        if self.state.is_down(kept.home) {
+        if self.state.is_away(kept) {
             let holders: Vec<TaskId> = kept.tasks.iter().copied().collect();
             holders.into_iter().for_each(|id| self.lose_task(id, at_ms, "its data was reset"));
         }
@@ -236,16 +197,39 @@ impl Step<'_> {
         kept: &Part,
         at_ms: u64,
     ) {
-        if kept.epoch > 0 {
-            self.state.discard(kept.home, volume.copy(name, part, kept.epoch), at_ms);
+        for (node, epoch) in kept.copies() {
+            if self.state.node(node).is_some() {
+                self.state.discard(node, volume.copy(name, part, epoch), at_ms);
+            }
         }
-        if let Some(transfer) = &kept.transfer {
-            self.state.discard(transfer.to, volume.copy(name, part, transfer.epoch), at_ms);
+    }
+
+    /// Changes a part, and gives up the copies that it no longer names.
+    pub(super) fn change_part(
+        &mut self,
+        name: &str,
+        part: PartName,
+        at_ms: u64,
+        change: impl FnOnce(&mut Volume, &mut Part),
+    ) {
+        let given_up = self.state.edit_volume(name, |volume| {
+            let mut kept = volume.parts.get(&part)?.clone();
+            let before = kept.copies();
+            change(volume, &mut kept);
+            let given_up = &before - &kept.copies();
+            volume.parts.insert(part, kept);
+            let named = |(node, epoch)| (node, volume.copy(name, part, epoch));
+            Some(given_up.into_iter().map(named).collect::<Vec<_>>())
+        });
+        for (node, copy) in given_up.flatten().unwrap_or_default() {
+            if self.state.node(node).is_some() {
+                self.state.discard(node, copy, at_ms);
+            }
         }
     }
 
     /// A node that can copy data now.
-    fn working_node(&self, id: NodeId) -> Result<&Node, Refusal> {
+    pub(super) fn working_node(&self, id: NodeId) -> Result<&Node, Refusal> {
         let node = self.existing_node(id)?;
         match self.state.is_down(id) {
             true => {
@@ -255,16 +239,20 @@ impl Step<'_> {
         }
     }
 
-    fn edit_part(&mut self, name: &str, part: PartName, edit: impl FnOnce(&mut Part)) {
+    pub(super) fn edit_part(&mut self, name: &str, part: PartName, edit: impl FnOnce(&mut Part)) {
         self.state.edit_volume(name, |volume| volume.parts.get_mut(&part).map(edit));
     }
 
-    fn existing_volume(&self, name: &str) -> Result<&Volume, Refusal> {
+    pub(super) fn existing_volume(&self, name: &str) -> Result<&Volume, Refusal> {
         let missing = || Refusal::NotFound { kind: "volume".into(), id: name.to_owned() };
         self.state.volume(name).ok_or_else(missing)
     }
 
-    fn existing_part(&self, name: &str, part: PartName) -> Result<(&Volume, &Part), Refusal> {
+    pub(super) fn existing_part(
+        &self,
+        name: &str,
+        part: PartName,
+    ) -> Result<(&Volume, &Part), Refusal> {
         let volume = self.existing_volume(name)?;
         let missing =
             || Refusal::NotFound { kind: "part of a volume".into(), id: format!("{name}/{part}") };

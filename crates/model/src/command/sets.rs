@@ -8,6 +8,7 @@
 use super::{Change, Command, ServiceChange};
 use crate::spec::ServiceSpec;
 use crate::task::{Moved, Reason};
+use crate::volume::VolumeSpec;
 
 /// The set of 0.1.0: what every manager understands.
 pub const OLDEST_COMMANDS: u8 = 1;
@@ -15,8 +16,9 @@ pub const OLDEST_COMMANDS: u8 = 1;
 const OF_0_2: u8 = 4;
 /// Queued changes and the roles of machines.
 const OF_QUEUES: u8 = 7;
-/// The set of 0.3.0, which also brought sets 5 to 7. Later releases open one set each.
-const OF_0_3: u8 = 8;
+const OF_ROUTES: u8 = 8;
+/// The set of 0.3.0, which also brought sets 5 to 8. Later releases open one set each.
+const OF_0_3: u8 = 9;
 /// The newest set that this program understands.
 pub const COMMANDS: u8 = OF_0_3;
 
@@ -39,6 +41,9 @@ fn set_of(spec: &ServiceSpec) -> u8 {
 impl Command {
     /// The oldest set that a manager must understand to apply this command with all that it carries.
     pub fn set(&self) -> u8 {
+        if self.volume_specs().any(|spec| !spec.protection.is_none()) {
+            return OF_0_3;
+        }
         match self {
             Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => {
                 set_of(spec)
@@ -65,7 +70,8 @@ impl Command {
             Command::QueueChange { .. } | Command::WithdrawChanges { .. } => OF_QUEUES,
             Command::WriteRoutedService { .. }
             | Command::ChangeIngress(_)
-            | Command::ChangeCertificates(_) => OF_0_3,
+            | Command::ChangeCertificates(_) => OF_ROUTES,
+            Command::ChangeData { .. } => OF_0_3,
             Command::Bootstrap(_)
             | Command::RemoveService { .. }
             | Command::RollBackService { .. }
@@ -87,6 +93,19 @@ impl Command {
                 changes.iter().map(Change::set).max().unwrap_or(OLDEST_COMMANDS)
             }
         }
+    }
+
+    fn volume_specs(&self) -> impl Iterator<Item = &VolumeSpec> {
+        let (own, needed) = match self {
+            Command::CreateVolume { spec, .. } | Command::UpdateVolume { spec, .. } => {
+                (Some(spec), &[][..])
+            }
+            Command::WriteService { volumes, .. }
+            | Command::QueueChange { volumes, .. }
+            | Command::WriteRoutedService { volumes, .. } => (None, &volumes[..]),
+            _ => (None, &[][..]),
+        };
+        own.into_iter().chain(needed.iter().map(|new| &new.spec))
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use super::data::DataTables;
 use super::newer::edit_unless_empty;
 use super::{State, read};
 use crate::id::{NodeId, ServiceId};
@@ -36,6 +37,12 @@ pub(crate) struct IngressTables {
     pub troubles: OrdMap<NodeId, String>,
     pub settings: Named<Arc<Settings>>,
     certificates: Certificates,
+    /// Those of the eighth format.
+    #[serde(
+        deserialize_with = "crate::security::tail::deserialize",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub data: Option<Arc<DataTables>>,
 }
 
 impl State {

@@ -33,8 +33,10 @@ const FOURTH_FORMAT: u8 = 4;
 const FIFTH_FORMAT: u8 = 5;
 /// Has queued changes, or constraints on the roles of machines.
 const SIXTH_FORMAT: u8 = 6;
-/// Newest format of states, of 0.3.0: has routes.
-pub const FORMAT: u8 = 7;
+/// Has routes.
+const SEVENTH_FORMAT: u8 = 7;
+/// Newest format of states, of 0.3.0: has second copies, snapshots or backups of volumes.
+pub const FORMAT: u8 = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NewerTables {
@@ -122,8 +124,10 @@ impl State {
             !task.container.options.is_empty()
                 || !task.host_ports.iter().all(|port| port.is_of_first_release())
         };
-        if self.ingress().is_some() {
+        if self.has_had_protection() {
             FORMAT
+        } else if self.ingress().is_some() {
+            SEVENTH_FORMAT
         } else if self.sixth().is_some()
             || tasks().any(|task| task.placement.asks_for_machine_role())
         {

@@ -8,7 +8,7 @@ use imbl::ordmap::DiffItem;
 use super::State;
 use crate::id::NodeId;
 use crate::named::Named;
-use crate::volume::moving::{Transfer, Trouble};
+use crate::node::Node;
 use crate::volume::{Part, PartCopy, Volume};
 
 impl State {
@@ -28,7 +28,7 @@ impl State {
         self.fourth().is_some_and(|fourth| !fourth.volumes.is_empty())
     }
 
-    /// Volumes that have other copies of their parts, or on other ways, or another size.
+    /// Volumes that have other copies of their parts, or on other ways, or another size or protection.
     pub(crate) fn volumes_moved_since(&self, then: &State) -> Vec<String> {
         let nothing = OrdMap::new();
         let of = |state: &State| state.fourth().map(|fourth| fourth.volumes.clone());
@@ -36,7 +36,8 @@ impl State {
         let mut moved = Vec::new();
         for difference in old.diff(&new) {
             if let DiffItem::Update { old: (name, old), new: (_, new) } = &difference
-                && old.0.spec.size_bytes != new.0.spec.size_bytes
+                && (old.0.spec.size_bytes != new.0.spec.size_bytes
+                    || old.0.spec.protection != new.0.spec.protection)
             {
                 moved.push((*name).clone());
                 continue;
@@ -120,8 +121,14 @@ impl State {
     }
 
     /// Asked for every node that might take a new volume.
-    pub(crate) fn volume_bytes(&self, node: NodeId) -> u128 {
+    pub fn volume_bytes(&self, node: NodeId) -> u128 {
         self.volume_bytes.get(&node).copied().unwrap_or_default()
+    }
+
+    /// What more such volumes may take there; none if its worker does not say.
+    pub fn free_volume_bytes(&self, node: &Node) -> Option<u128> {
+        let room = u128::from(node.description.volume_room()?);
+        Some(room.saturating_sub(self.volume_bytes(node.id)))
     }
 
     pub(super) fn index_volumes(&mut self) {
@@ -135,11 +142,7 @@ impl State {
             return;
         };
         let bytes = u128::from(volume.spec.size_bytes);
-        let nodes = volume.parts.values().flat_map(|part| {
-            let to = part.transfer.as_ref().map(|transfer| transfer.to);
-            [Some(part.home), to.filter(|to| *to != part.home)]
-        });
-        let nodes: Vec<NodeId> = nodes.flatten().collect();
+        let nodes: Vec<NodeId> = volume.parts.values().flat_map(Part::images).collect();
         for node in nodes {
             let held = self.volume_bytes(node);
             match if is_there { held + bytes } else { held - bytes } {
@@ -159,8 +162,12 @@ impl State {
 }
 
 /// What of a part is sent to nodes.
-fn place(part: &Part) -> (NodeId, u64, Option<&Transfer>, Option<&Trouble>, bool) {
+fn place(part: &Part) -> impl PartialEq {
     // The last of its data follows once nobody has it any more.
     let is_left = part.is_closed() && !part.is_held();
-    (part.home, part.epoch, part.transfer.as_ref(), part.trouble.as_ref(), is_left)
+    let Part { home, epoch, transfer, trouble, second, snapshots, asides, restore, .. } = part;
+    // Its first task brings the size and the number of snapshots with it.
+    let is_in_use = part.is_btrfs() && part.written;
+    let protection = (second, snapshots, asides, restore, &part.backups.run, part.lost, is_in_use);
+    (home, epoch, transfer, trouble, is_left, protection)
 }

@@ -74,6 +74,15 @@ impl State {
             && spec.volumes().any(|name| self.volume(name).is_some())
     }
 
+    /// Some volume of the tasks is on btrfs, or is to be.
+    pub fn uses_btrfs(&self, spec: &TaskSpec) -> bool {
+        let is_btrfs = |volume: &Volume| {
+            volume.spec.protection.needs_btrfs() || volume.parts.values().any(Part::is_btrfs)
+        };
+        self.has_had_protection()
+            && spec.volumes().filter_map(|name| self.volume(name)).any(is_btrfs)
+    }
+
     /// In the middle of an upgrade, only workers that do not know volumes as objects could take the tasks. They do
     /// so if new volumes are folders of nodes, as those workers make them.
     pub fn suits_older_workers(&self, spec: &TaskSpec) -> bool {

@@ -7,6 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::protection::Form;
 use super::{Part, PartName, Volume, unset};
 use crate::id::NodeId;
 use crate::state::State;
@@ -27,6 +28,12 @@ pub struct Transfer {
     /// What is brought in, instead of the part's own data.
     #[serde(default, skip_serializing_if = "unset")]
     pub source: Option<Source>,
+    /// How the copy there is stored, as in [`Part::form`].
+    #[serde(default, skip_serializing_if = "unset")]
+    pub form: Option<Form>,
+    /// A live import has copied what there was, and waits until a user closes it.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub awaits_finish: bool,
 }
 
 /// Data that the cluster does not know yet.
@@ -89,7 +96,7 @@ impl State {
         own.filter_map(|(volume, of, name, part, transfer)| {
             let last = transfer.closed;
             let is_held = transfer.source.is_none() && part.is_held();
-            let waits = last && is_held;
+            let waits = if last { is_held } else { transfer.awaits_finish };
             (!waits).then_some(Sending { volume, of, name, part, transfer, last })
         })
     }
@@ -105,7 +112,10 @@ impl State {
         let parts = volumes.iter().filter_map(|name| Some(self.volume(name)?.parts.values()));
         parts.flatten().flat_map(|part| {
             let ends = part.transfer.iter().flat_map(|transfer| [transfer.from(part), transfer.to]);
-            ends.chain([part.home])
+            let second = part.second.as_ref().map(|second| second.node);
+            let run = part.backups.run.as_ref().map(|run| run.node);
+            let restore = part.restore.as_ref().and_then(|restore| restore.node);
+            ends.chain([Some(part.home), second, run, restore].into_iter().flatten())
         })
     }
 }

@@ -79,6 +79,7 @@ pub(super) fn kind(command: &Command) -> usize {
         Command::WriteRoutedService { .. } => 38,
         Command::ChangeIngress(_) => 39,
         Command::ChangeCertificates(_) => 40,
+        Command::ChangeData { .. } => 41,
     }
 }
 

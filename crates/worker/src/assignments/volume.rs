@@ -25,7 +25,7 @@ pub struct GivenVolume {
 
 impl GivenVolume {
     pub fn from_pb(volume: pb::TaskVolume) -> Result<Self, String> {
-        let pb::TaskVolume { name, copy, written, alone, options, size_bytes } = volume;
+        let pb::TaskVolume { name, copy, written, alone, options, size_bytes, .. } = volume;
         let copy = copy.map(copy_from_pb).transpose()?;
         Ok(Self { name, copy, written, alone, options, size_bytes })
     }

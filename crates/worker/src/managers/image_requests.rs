@@ -73,6 +73,7 @@ async fn handle(
     let StoreAccess { store, registries } = node.parts.images.stored().ok_or_else(nothing)?;
     let mut reply = pb::ImageReply::default();
     match request.ask {
+        Some(Ask::ListBackups(_)) => return Err("this worker makes no backups".to_owned()),
         Some(Ask::Resolve(image)) => {
             let reference: Reference = image.parse().map_err(refused)?;
             let logins = Logins::default();

@@ -99,8 +99,11 @@ impl Volumes {
             let (ticket, last, error) = (*ticket, *last, error.clone());
             pb::CopiedPart { ticket, last, error }
         });
-        let report =
-            pb::VolumeReport { copied: copied.collect(), discarded: done.discarded.clone() };
+        let report = pb::VolumeReport {
+            copied: copied.collect(),
+            discarded: done.discarded.clone(),
+            ..Default::default()
+        };
         (report != pb::VolumeReport::default()).then_some(report)
     }
 

@@ -66,10 +66,11 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         per: args.per.clone().unwrap_or_default(),
         options: args.opt.iter().cloned().collect(),
         size_bytes: args.size.unwrap_or(0),
+        protection: None,
     };
     let brings = !from_node.is_empty();
     let name = args.name.clone();
-    let request = CreateVolumeRequest { name, spec: Some(spec), from_node, from_path };
+    let request = CreateVolumeRequest { name, spec: Some(spec), from_node, from_path, live: false };
     invocation.client()?.create_volume(request).await?;
     if brings {
         arrive(&args.name, invocation).await?;

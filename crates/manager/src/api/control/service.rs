@@ -17,6 +17,7 @@ use cluster_wire::queue::dependencies_from_pb;
 use cluster_wire::{Code, Failure, object, spec};
 
 use self::needs::Needs;
+pub(super) use self::needs::refuse_lost_volumes;
 use super::page::{page, page_limit};
 use super::{images, secrets};
 use crate::context::Context;

@@ -1,7 +1,12 @@
 //! Volumes as objects of their own. Those that come with a service are in `service::needs`.
 
+pub mod backups;
+pub mod copies;
+mod protection;
+
 use std::collections::BTreeMap;
 
+use cluster_model::volume::change::{DataChange, PartAt};
 use cluster_model::volume::moving::Source;
 use cluster_model::volume::{Part, PartName, Volume};
 use cluster_model::{Availability, Command, NodeId, Service, State};
@@ -41,8 +46,11 @@ pub async fn create_volume(
     context: &Context,
     request: pb::CreateVolumeRequest,
 ) -> Result<pb::CreateVolumeResponse, Failure> {
-    let pb::CreateVolumeRequest { name, spec, from_node, from_path } = request;
-    let spec = volume_spec_from_pb(spec.unwrap_or_default())?;
+    let pb::CreateVolumeRequest { name, spec, from_node, from_path, live } = request;
+    let spec = spec.unwrap_or_default();
+    let names_copies = spec.protection.as_ref().is_some_and(|asked| asked.copies > 0);
+    let settings = context.raft.look(|view| view.state.data_settings().clone());
+    let spec = volume_spec_from_pb(spec)?.completed(&settings, names_copies);
     let from = match from_node.as_str() {
         "" => None,
         text => {
@@ -55,8 +63,21 @@ pub async fn create_volume(
             Some((Source { node: worker(&state, text)?, path: from_path }, mint()))
         }
     };
-    let at_ms = context.clock.now_ms();
-    context.propose(Command::CreateVolume { name: name.clone(), spec, from, at_ms }).await?;
+    let (name, at_ms) = (&name, context.clock.now_ms());
+    let command = match (from, live) {
+        (from, false) => Command::CreateVolume { name: name.clone(), spec, from, at_ms },
+        (Some((source, ticket)), true) => {
+            let (name, spec) = (name.clone(), Box::new(spec));
+            Command::ChangeData {
+                change: DataChange::ImportLive { name, spec, source, ticket },
+                at_ms,
+            }
+        }
+        (None, true) => {
+            return Err(Failure::new(Code::InvalidField, "field `live`: needs a folder to import"));
+        }
+    };
+    context.propose(command).await?;
     tracing::info!(name, "volume created");
     Ok(pb::CreateVolumeResponse {})
 }
@@ -66,9 +87,43 @@ pub async fn update_volume(
     request: pb::UpdateVolumeRequest,
 ) -> Result<pb::UpdateVolumeResponse, Failure> {
     let pb::UpdateVolumeRequest { name, spec } = request;
-    let spec = volume_spec_from_pb(spec.unwrap_or_default())?;
+    let spec = spec.unwrap_or_default();
+    let asked = spec.protection.as_ref().map(|asked| asked.copies);
+    let mut spec = volume_spec_from_pb(spec)?;
+    let state = context.read(false).await?.state;
+    if let Some(volume) = state.volume(&name) {
+        let kept = &volume.spec.protection;
+        match asked {
+            // Programs of earlier releases send a volume back without what they do not know.
+            None => spec.protection = kept.clone(),
+            Some(0) => spec.protection.second_copy = kept.second_copy,
+            Some(_) => {}
+        }
+        spec = protection::sized(context, &state, volume, spec).await?;
+    }
+    drop(state);
     context.propose(Command::UpdateVolume { name, spec }).await?;
     Ok(pb::UpdateVolumeResponse {})
+}
+
+pub async fn finish_volume(
+    context: &Context,
+    request: pb::FinishVolumeRequest,
+) -> Result<pb::FinishVolumeResponse, Failure> {
+    change(context, DataChange::FinishImport { name: request.volume }).await?;
+    Ok(pb::FinishVolumeResponse {})
+}
+
+async fn change(context: &Context, change: DataChange) -> Result<(), Failure> {
+    let at_ms = context.clock.now_ms();
+    context.propose(Command::ChangeData { change, at_ms }).await.map(drop)
+}
+
+fn part_at<'a>(state: &'a State, volume: &str, part: &str) -> Result<(PartAt, &'a Part), Failure> {
+    let part = find_part(state, volume, part)?;
+    let kept = state.volume(volume).and_then(|volume| volume.parts.get(&part));
+    let kept = kept.ok_or_else(|| Failure::not_found("volume", volume))?;
+    Ok((PartAt { volume: volume.to_owned(), part, epoch: kept.epoch }, kept))
 }
 
 pub async fn remove_volume(
@@ -216,21 +271,25 @@ fn shown(
     now_ms: u64,
 ) -> pb::Volume {
     let measure = |part: &PartName, kept: &Part| measured.get(&(volume.id, *part, kept.epoch));
+    let age = |part: &PartName, kept: &Part| {
+        measured.get(&(volume.id, *part, kept.second.as_ref()?.epoch))?.age_ms
+    };
     let part = |(part, kept): (&PartName, &Part)| pb::VolumePart {
         used_bytes: measure(part, kept).and_then(|part| part.used_bytes),
         size_bytes: measure(part, kept).map_or(0, |part| part.size_bytes),
         lacks_room: measure(part, kept).map(|part| part.lacks_room.clone()).unwrap_or_default(),
         name: part_name(state, *part),
-        node: node_name(state, kept.home),
+        node: if kept.lost { String::new() } else { node_name(state, kept.home) },
         tasks: u32::try_from(kept.tasks.len()).unwrap_or(u32::MAX),
         moves_to: match &kept.transfer {
-            Some(transfer) if kept.epoch > 0 => node_name(state, transfer.to),
+            Some(transfer) if transfer.to != kept.home => node_name(state, transfer.to),
             _ => String::new(),
         },
         closed: kept.is_closed(),
         trouble: trouble(state, kept, now_ms).unwrap_or_default().to_owned(),
         incoming: kept.epoch == 0,
-        node_down: state.is_down(kept.home),
+        node_down: state.is_away(kept),
+        ..protection::shown(state, volume, kept, age(part, kept), now_ms)
     };
     pb::Volume {
         name: name.to_owned(),

@@ -278,7 +278,12 @@ impl Session {
     /// Says that it made a copy that it was told to make.
     pub async fn copied(&self, ticket: u64, last: bool) {
         let copied = vec![pb::CopiedPart { ticket, last, error: String::new() }];
-        self.say(Said::VolumeReport(pb::VolumeReport { copied, discarded: Vec::new() })).await;
+        self.say(Said::VolumeReport(pb::VolumeReport {
+            copied,
+            discarded: Vec::new(),
+            ..Default::default()
+        }))
+        .await;
     }
 
     /// Waits for a program that a user wants to run, and opens the stream for it.

@@ -4,8 +4,10 @@ use crate::apply::Step;
 use crate::command::{Refusal, Reply};
 use crate::id::NodeId;
 use crate::node::Availability;
+use crate::understanding::KNOWS_COPIES;
+use crate::volume::copies::SecondCopy;
 use crate::volume::moving::{Copied, Transfer, Trouble};
-use crate::volume::{PartCopy, PartName};
+use crate::volume::{Part, PartCopy, PartName, Volume};
 
 impl Step<'_> {
     pub(in crate::apply) fn move_part(
@@ -16,7 +18,7 @@ impl Step<'_> {
         ticket: u64,
         at_ms: u64,
     ) -> Result<Reply, Refusal> {
-        let (_, kept) = self.existing_part(name, part)?;
+        let (volume, kept) = self.existing_part(name, part)?;
         let not_now = |what: &str| Err(Refusal::NotNow(format!("{name}/{part} {what}")));
         let Some(to) = to else {
             if kept.transfer.as_ref().is_none_or(|transfer| transfer.source.is_some()) {
@@ -34,6 +36,13 @@ impl Step<'_> {
                 true => Ok(Reply::Done),
                 false => not_now("is on its way to another node; end that with --cancel first"),
             };
+        }
+        if kept.epoch > 0 && !kept.is_settled() || kept.restore.is_some() {
+            return not_now("is being restored or taken over, or its home is gone");
+        }
+        let is_older = self.existing_node(to)?.description.understands() < KNOWS_COPIES;
+        if is_older && volume.next_form(kept).is_some() {
+            return not_now("needs btrfs; upgrade the worker of that node first");
         }
         if kept.home == to {
             return not_now("is on that node");
@@ -59,6 +68,7 @@ impl Step<'_> {
     ) -> bool {
         let Ok((_, kept)) = self.existing_part(name, part) else { return false };
         let is_free = kept.epoch == epoch && kept.transfer.is_none() && kept.home != to;
+        let is_free = is_free && !kept.lost && kept.restore.is_none() && kept.takeover().is_none();
         if !is_free || self.state.node(to).is_none() {
             return false;
         }
@@ -66,33 +76,47 @@ impl Step<'_> {
         true
     }
 
-    fn begin_transfer(&mut self, name: &str, part: PartName, to: NodeId, ticket: u64, at_ms: u64) {
-        self.state.edit_volume(name, |volume| {
-            let epoch = volume.next_epoch();
-            let Some(kept) = volume.parts.get_mut(&part) else { return };
-            // What nobody has goes at once.
-            let (begun_at_ms, closed) = (at_ms, kept.tasks.is_empty());
+    pub(in crate::apply) fn begin_transfer(
+        &mut self,
+        name: &str,
+        part: PartName,
+        to: NodeId,
+        ticket: u64,
+        at_ms: u64,
+    ) {
+        self.change_part(name, part, at_ms, |volume, kept| {
+            // A second copy there lacks only the last writes.
+            let second = kept.second.as_ref().filter(|second| second.node == to);
+            let epoch = second.map_or_else(|| volume.next_epoch(), |second| second.epoch);
             kept.trouble = None;
-            kept.transfer = Some(Transfer { ticket, to, epoch, begun_at_ms, closed, source: None });
+            kept.transfer = Some(Transfer {
+                ticket,
+                to,
+                epoch,
+                begun_at_ms: at_ms,
+                // What nobody has goes at once.
+                closed: kept.tasks.is_empty(),
+                source: None,
+                form: volume.next_form(kept),
+                awaits_finish: false,
+            });
         });
     }
 
     /// Everything stays where it is.
-    pub(super) fn end_transfer(
+    pub(in crate::apply) fn end_transfer(
         &mut self,
         name: &str,
         part: PartName,
         why: Option<String>,
         at_ms: u64,
     ) {
-        let Some(volume) = self.state.volume(name).cloned() else { return };
-        let transfer = volume.parts.get(&part).and_then(|kept| kept.transfer.clone());
-        let Some(Transfer { to, epoch, .. }) = transfer else { return };
-        self.state.discard(to, volume.copy(name, part, epoch), at_ms);
-        self.edit_part(name, part, |kept| {
-            kept.transfer = None;
-            kept.trouble = why.map(|message| Trouble { to, at_ms, message });
-        });
+        if self.existing_part(name, part).is_ok_and(|(_, kept)| kept.transfer.is_some()) {
+            self.change_part(name, part, at_ms, |_, kept| {
+                let Some(Transfer { to, .. }) = kept.transfer.take() else { return };
+                kept.trouble = why.map(|message| Trouble { to, at_ms, message });
+            });
+        }
     }
 
     pub(in crate::apply) fn record_volumes(
@@ -115,28 +139,34 @@ impl Step<'_> {
         let found = self.state.transfers().find(|(.., part, transfer)| {
             transfer.ticket == copied.ticket && transfer.from(part) == node
         });
-        let Some((name, volume, part, kept, transfer)) = found else { return };
-        let (name, volume, kept, transfer) =
-            (name.to_owned(), volume.clone(), kept.clone(), transfer.clone());
+        let Some((name, _, part, kept, transfer)) = found else { return };
+        let is_held = transfer.source.is_none() && kept.is_held();
+        let (name, transfer) = (name.to_owned(), transfer.clone());
         if let Some(error) = &copied.error {
             return self.end_transfer(&name, part, Some(error.clone()), at_ms);
         }
-        let is_held = transfer.source.is_none() && kept.is_held();
         if !(copied.last && transfer.closed) || is_held {
+            // Only users know when the writers of a live import have stopped.
+            let is_live = transfer.source.is_some() && !transfer.closed;
             self.edit_part(&name, part, |kept| {
-                kept.transfer.iter_mut().for_each(|transfer| transfer.closed = true);
+                kept.transfer =
+                    Some(Transfer { closed: !is_live, awaits_finish: is_live, ..transfer });
             });
             return;
         }
-        if kept.epoch > 0 {
-            self.state.discard(kept.home, volume.copy(&name, part, kept.epoch), at_ms);
-        }
-        self.edit_part(&name, part, |kept| {
-            kept.home = transfer.to;
-            kept.epoch = transfer.epoch;
-            kept.written = true;
-            kept.transfer = None;
-            kept.trouble = None;
-        });
+        self.change_part(&name, part, at_ms, |volume, kept| arrive(volume, kept, &transfer, at_ms));
     }
+}
+
+/// The new copy becomes the part. A second copy goes on behind it: the old home, if the two change places.
+fn arrive(volume: &mut Volume, part: &mut Part, transfer: &Transfer, at_ms: u64) {
+    let (home, epoch) = (part.home, part.epoch);
+    part.settle(transfer.to, transfer.epoch, at_ms);
+    part.form = transfer.form;
+    let Some(second) = &mut part.second else { return };
+    match second.node == transfer.to {
+        true => *second = SecondCopy::new(home, epoch, transfer.ticket, second.leased, at_ms),
+        false => second.begin_again(transfer.ticket, at_ms),
+    }
+    part.rename_second(volume.next_epoch());
 }

@@ -34,7 +34,8 @@ impl Step<'_> {
                 }
                 if !volume.parts.contains_key(&part) {
                     let epoch = volume.next_epoch();
-                    volume.parts.insert(part, Part::new(node, epoch));
+                    let form = volume.spec.new_form();
+                    volume.parts.insert(part, Part { form, ..Part::new(node, epoch) });
                 }
                 volume.parts.get_mut(&part).map(|part| part.tasks.insert(id));
             });
@@ -78,6 +79,7 @@ impl Step<'_> {
             .collect();
         for (name, volume_id, part, kept) in held {
             let is_unused = !kept.written && kept.tasks.len() == 1 && kept.transfer.is_none();
+            let is_unused = is_unused && kept.restore.is_none() && kept.asides.is_empty();
             let is_known = !matches!(task.status.state, Observed::Lost | Observed::Failed);
             if is_unused && is_known {
                 let copy = PartCopy { volume_id, part, epoch: kept.epoch, volume: name.clone() };
@@ -124,12 +126,42 @@ impl Step<'_> {
         for (name, part, is_home) in concerned {
             self.end_transfer(&name, part, Some("the node was removed".to_owned()), at_ms);
             if is_home {
-                self.state.edit_volume(&name, |volume| volume.parts.remove(&part));
+                self.lose_home(&name, part, at_ms);
+            }
+        }
+        if self.state.has_had_protection() {
+            let parts = self.state.volumes().flat_map(|(name, volume)| {
+                volume.parts.keys().map(move |part| (name.to_owned(), *part))
+            });
+            for (name, part) in parts.collect::<Vec<_>>() {
+                self.change_part(&name, part, at_ms, |_, kept| kept.forget_node(node, at_ms));
             }
         }
         let discards = self.state.discards().filter(|(of, _)| *of == node);
         let discards: Vec<PartCopy> = discards.map(|(_, copy)| copy.clone()).collect();
         discards.iter().for_each(|copy| self.state.discarded(node, copy));
+    }
+
+    /// A part that can come back from somewhere stays, so that no task begins with nothing in its place.
+    fn lose_home(&mut self, name: &str, part: PartName, at_ms: u64) {
+        let Ok((volume, kept)) = self.existing_part(name, part) else { return };
+        let elsewhere = |node: NodeId| node != kept.home;
+        let can_come_back = kept.lost
+            || kept.backups.last.is_some()
+            || kept.second.as_ref().is_some_and(|second| second.is_whole())
+            || kept.asides.iter().any(|aside| elsewhere(aside.node))
+            || kept.restore.is_some();
+        if !can_come_back {
+            let (volume, kept) = (volume.clone(), kept.clone());
+            self.discard_part(name, &volume, part, &kept, at_ms);
+            self.state.edit_volume(name, |volume| volume.parts.remove(&part));
+            return;
+        }
+        self.edit_part(name, part, |kept| {
+            kept.lost = true;
+            // The node may have run again since that order.
+            kept.second.iter_mut().for_each(|second| second.takeover = None);
+        });
     }
 }
 

@@ -59,6 +59,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         per: Some(Per::All),
         options: map(&[("type", "nfs"), ("device", ":/export")]),
         size_bytes: 1 << 30,
+        ..VolumeSpec::default()
     };
     let source = Source { node: NODE, path: "/srv/data".into() };
     let update =

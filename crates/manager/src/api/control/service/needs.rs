@@ -7,6 +7,7 @@ use cluster_model::command::{NewContent, NewVolume, ServiceChange};
 use cluster_model::ingress::Routing;
 use cluster_model::queue::Dependency;
 use cluster_model::spec::Order;
+use cluster_model::volume::protection::Protection;
 use cluster_model::volume::{Per, VolumeSpec};
 use cluster_model::{Command, Reply, ServiceId, ServiceSpec, State};
 use cluster_pb::types::v1 as types;
@@ -16,8 +17,8 @@ use cluster_wire::{Code, Failure};
 
 use crate::context::Context;
 
-/// Volumes by name, as the mounts of a request describe them.
-type VolumeSpecs = BTreeMap<String, VolumeSpec>;
+/// Volumes by name, as the mounts of a request describe them, and whether they name a number of copies.
+type VolumeSpecs = BTreeMap<String, (VolumeSpec, bool)>;
 
 #[derive(Clone)]
 pub struct Needs {
@@ -55,7 +56,8 @@ fn volumes_of(spec: Option<&types::ServiceSpec>) -> Result<VolumeSpecs, Failure>
             let message = format!("field `mounts[{place}].{}`: {}", error.field, error.problem);
             Failure::new(Code::InvalidField, message)
         })?;
-        wanted.insert(mount.source.clone(), spec);
+        let names_copies = volume.protection.as_ref().is_some_and(|asked| asked.copies > 0);
+        wanted.insert(mount.source.clone(), (spec, names_copies));
     }
     Ok(wanted)
 }
@@ -95,7 +97,8 @@ pub async fn queue(
     let no_service = || Failure::new(Code::Internal, "only changes of services are queued");
     let (change, at_ms) = change_of(command).ok_or_else(no_service)?;
     context.raft.look(|view| refuse_mismatch(&view.state, &needs.volumes))?;
-    let (id, volumes) = (change.id(), new_volumes(change.spec(), needs.volumes));
+    let id = change.id();
+    let volumes = context.raft.look(|view| new_volumes(&view.state, change.spec(), needs.volumes));
     let command = match context.raft.look(|view| routing_of(&view.state, &change, needs.routing)) {
         Some(routing) => {
             let (service, contents) = (change, Vec::new());
@@ -131,7 +134,7 @@ pub fn with_needs(state: &State, command: &Command, needs: Needs) -> Option<Comm
     let is_asked = !wanted.is_empty() || !contents.is_empty();
     let is_plain =
         !is_asked && (!spec.task.uses_volumes() || state.suits_older_workers(&spec.task));
-    let volumes = if is_plain { Vec::new() } else { new_volumes(spec, wanted) };
+    let volumes = if is_plain { Vec::new() } else { new_volumes(state, spec, wanted) };
     match routing_of(state, &service, routing) {
         Some(routing) => {
             let after = Vec::new();
@@ -142,24 +145,25 @@ pub fn with_needs(state: &State, command: &Command, needs: Needs) -> Option<Comm
     }
 }
 
-fn new_volumes(spec: &ServiceSpec, mut wanted: VolumeSpecs) -> Vec<NewVolume> {
+fn new_volumes(state: &State, spec: &ServiceSpec, mut wanted: VolumeSpecs) -> Vec<NewVolume> {
     let mut volumes: Vec<NewVolume> = Vec::new();
     for name in spec.task.volumes() {
         if volumes.iter().any(|new| new.name == name) {
             continue;
         }
-        let mut volume = wanted.remove(name).unwrap_or_default();
+        let (mut volume, names_copies) = wanted.remove(name).unwrap_or_default();
         if spec.mode.is_global() && volume.per.is_none() && !volume.is_mounted() {
             volume.per = Some(Per::Node);
         }
-        volumes.push(NewVolume { name: name.to_owned(), spec: volume });
+        let spec = volume.completed(state.data_settings(), names_copies);
+        volumes.push(NewVolume { name: name.to_owned(), spec });
     }
     volumes
 }
 
 /// An existing volume must match what the mount describes.
 fn refuse_mismatch(state: &State, wanted: &VolumeSpecs) -> Result<(), Failure> {
-    for (name, spec) in wanted {
+    for (name, (spec, _)) in wanted {
         let message = match state.volume(name) {
             None if state.is_plain_volume(name) => "was made by an earlier release".to_owned(),
             Some(volume) if volume.spec.per != spec.per && spec.per.is_some() => {
@@ -173,12 +177,22 @@ fn refuse_mismatch(state: &State, wanted: &VolumeSpecs) -> Result<(), Failure> {
             Some(volume) if volume.spec.options != spec.options => {
                 "is there already, with other options".to_owned()
             }
+            Some(volume) if lacks(&volume.spec.protection, &spec.protection) => {
+                let how = format!("`clusterctl volume update {name}` adds that");
+                format!("is there already, without these copies, snapshots or backups ({how})")
+            }
             _ => continue,
         };
         let message = format!("volume `{name}` {message}: leave that out, or use another name");
         return Err(Failure::new(Code::InvalidField, message));
     }
     Ok(())
+}
+
+fn lacks(kept: &Protection, asked: &Protection) -> bool {
+    asked.second_copy && !kept.second_copy
+        || asked.snapshots.is_some_and(|asked| asked > 0) && kept.snapshots_kept() == 0
+        || asked.backup_every_ms > 0 && kept.backup_every_ms == 0
 }
 
 /// Warns a user who asked for old and new tasks side by side, where a volume forbids that.

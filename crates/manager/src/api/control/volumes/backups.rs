@@ -1,0 +1,219 @@
+//! Backups of volumes, restores, and the cluster's settings for them.
+
+use std::time::Duration;
+
+use cluster_model::State;
+use cluster_model::cluster::Secret;
+use cluster_model::volume::backups::{Method, Work};
+use cluster_model::volume::change::{DataChange, Earlier, PartAt, PartChange};
+use cluster_model::volume::protection::Protection;
+use cluster_model::volume::{PartName, Per, VolumeSpec};
+use cluster_pb::control::v1 as pb;
+use cluster_pb::control::v1::restore_volume_request::Source;
+use cluster_pb::dispatcher::v1::{ImageRequest, image_request::Ask};
+use cluster_planner::data::group::Groups;
+use cluster_planner::data::{backups, node_for_restore};
+use cluster_wire::{Code, Failure};
+
+use super::{change, find_part, part_at, refuse_plain, worker};
+use crate::context::Context;
+use crate::dispatch::volumes::repository;
+use crate::ids::{self, mint};
+
+/// For a worker to read the list of a repository.
+const LISTING: Duration = Duration::from_secs(25);
+
+pub async fn get_data_settings(
+    context: &Context,
+    request: pb::GetDataSettingsRequest,
+) -> Result<pb::GetDataSettingsResponse, Failure> {
+    let view = context.read(request.stale).await?;
+    let kept = view.state.data_settings().clone();
+    let settings = pb::DataSettings {
+        backup_to: kept.backup_to,
+        backup_credentials: kept.backup_credentials,
+        volume_copies: 1 + u32::from(kept.second_copy),
+    };
+    Ok(pb::GetDataSettingsResponse {
+        settings: Some(settings),
+        state_backup_at_ms: kept.state_backup_at_ms,
+        state_backup_error: kept.state_backup_error.unwrap_or_default(),
+        index: view.applied_index,
+    })
+}
+
+pub async fn update_data_settings(
+    context: &Context,
+    request: pb::UpdateDataSettingsRequest,
+) -> Result<pb::UpdateDataSettingsResponse, Failure> {
+    let pb::UpdateDataSettingsRequest { backup_to, backup_credentials, volume_copies } = request;
+    if volume_copies.is_some_and(|copies| !(1..=2).contains(&copies)) {
+        return Err(Failure::new(Code::InvalidField, "field `volume_copies`: write 1 or 2"));
+    }
+    let second_copy = volume_copies.map(|copies| copies == 2);
+    let key = Secret::new(ids::request_id() + &ids::request_id());
+    change(context, DataChange::Settings { backup_to, backup_credentials, second_copy, key })
+        .await?;
+    tracing::info!("settings for the data of volumes changed");
+    Ok(pb::UpdateDataSettingsResponse {})
+}
+
+pub async fn get_backup_key(
+    context: &Context,
+    _: pb::GetBackupKeyRequest,
+) -> Result<pb::GetBackupKeyResponse, Failure> {
+    let state = context.read(false).await?.state;
+    let key = state.data_settings().backup_key.as_ref().ok_or_else(no_target)?;
+    Ok(pb::GetBackupKeyResponse { key: key.expose().to_owned() })
+}
+
+pub async fn back_up_volume(
+    context: &Context,
+    request: pb::BackUpVolumeRequest,
+) -> Result<pb::BackUpVolumeResponse, Failure> {
+    let state = with_target(context, &request.volume).await?;
+    let (at, part) = part_at(&state, &request.volume, &request.part)?;
+    let work = if request.verify { Work::Verify } else { Work::Backup };
+    if let Some(run) = part.backups.run.as_ref().filter(|run| run.work == work) {
+        return Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket: run.ticket });
+    }
+    let not_now = |why: String| Failure::new(Code::NotNow, format!("{at} {why}"));
+    let ticket = mint();
+    let run =
+        backups::run_for(&state, &at, work, ticket, context.clock.now_ms()).map_err(not_now)?;
+    if run.stops && backups::is_busy(&state, run.node) {
+        return Err(not_now(
+            "would be stopped while its node makes another backup; try later".into(),
+        ));
+    }
+    change(context, DataChange::Part { at: at.clone(), change: backups::begin(part, run) }).await?;
+    Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket })
+}
+
+pub async fn list_backups(
+    context: &Context,
+    request: pb::ListBackupsRequest,
+) -> Result<pb::ListBackupsResponse, Failure> {
+    let state = with_target(context, &request.volume).await?;
+    let name = backed_up_part(&state, &request.volume, &request.part)?;
+    let part = state.volume(&request.volume).and_then(|volume| volume.parts.get(&name));
+    let node = backups::readers(&state, part).next().ok_or_else(no_worker)?;
+    let repository = repository(&state, &request.volume, name);
+    let address = repository.address.clone();
+    let ask = ImageRequest { ask: Some(Ask::ListBackups(repository)), ..Default::default() };
+    let answers = context.dispatch.images.ask_everywhere(&[node], &ask, LISTING).await;
+    let failed = |why: &str| Failure::new(Code::NotNow, format!("reading {address}: {why}"));
+    let reply = answers.into_iter().find_map(|answer| answer.reply);
+    let reply = reply.ok_or_else(|| failed("the worker did not answer in time"))?;
+    if !reply.error.is_empty() {
+        return Err(failed(&reply.error));
+    }
+    let part = format!("{}/{name}", request.volume);
+    Ok(pb::ListBackupsResponse { part, backups: reply.backups, repository: address })
+}
+
+pub async fn restore_volume(
+    context: &Context,
+    request: pb::RestoreVolumeRequest,
+) -> Result<pb::RestoreVolumeResponse, Failure> {
+    refuse_plain(context, &request.volume).await?;
+    let state = context.read(false).await?.state;
+    let (from, ticket) = (earlier(&state, &request)?, mint());
+    let node = (!request.node.is_empty()).then(|| worker(&state, &request.node)).transpose()?;
+    if request.as_volume.is_empty() {
+        let (at, _) = part_at(&state, &request.volume, &request.part).map_err(|mut failure| {
+            if matches!(from, Earlier::Backup { .. }) && failure.code != Code::InvalidField {
+                failure.message += "; restore its backup into a new volume with --as";
+            }
+            failure
+        })?;
+        let (part, home_is_off) = (at.to_string(), request.home_is_off);
+        let node = node.or_else(|| beside_others(&state, &at));
+        let restore = PartChange::Restore { from, node, home_is_off, ticket };
+        change(context, DataChange::Part { at, change: restore }).await?;
+        tracing::info!(part, "a volume's data is being restored");
+        return Ok(pb::RestoreVolumeResponse { part, ticket });
+    }
+    let (name, volume) = (request.as_volume, request.volume);
+    let part = backed_up_part(&state, &volume, &request.part)?;
+    let of = state.volume(&volume);
+    // It is there to be looked at: neither copied nor backed up until somebody says so.
+    let spec = VolumeSpec {
+        per: (part == PartName::All).then_some(Per::All),
+        size_bytes: of.map_or(0, |of| of.spec.size_bytes),
+        protection: Protection {
+            snapshots: of.map(|of| of.spec.protection.snapshots_kept()).filter(|kept| *kept > 0),
+            ..Protection::default()
+        },
+        ..VolumeSpec::default()
+    };
+    let kept = of.and_then(|of| of.parts.get(&part));
+    let has_room = |id: &_| {
+        let free = state.node(*id).and_then(|node| state.free_volume_bytes(node));
+        free.is_none_or(|free| free >= spec.size_bytes.into())
+    };
+    let node = node.or_else(|| backups::readers(&state, kept).find(has_room));
+    let node = node.ok_or_else(no_worker)?;
+    let shown = format!("{name}/{}", if part == PartName::All { part } else { PartName::Slot(1) });
+    let spec = Box::new(spec);
+    change(context, DataChange::RestoreAs { name, spec, volume, part, from, node, ticket }).await?;
+    Ok(pb::RestoreVolumeResponse { part: shown, ticket })
+}
+
+/// A node for a part whose home is away, if there is one now; else the planner finds one later.
+fn beside_others(state: &State, at: &PartAt) -> Option<cluster_model::NodeId> {
+    let volume = state.volume(&at.volume)?;
+    volume.parts.get(&at.part).filter(|part| state.is_away(part))?;
+    node_for_restore(state, Groups::of(state).with(&at.volume, at.part)?, volume.spec.size_bytes)
+}
+
+fn earlier(state: &State, request: &pb::RestoreVolumeRequest) -> Result<Earlier, Failure> {
+    let invalid = |message: &str| Failure::new(Code::InvalidField, message);
+    let backup = match &request.source {
+        Some(Source::Snapshot(number)) => return Ok(Earlier::Snapshot(*number)),
+        Some(Source::SetAside(number)) => return Ok(Earlier::Aside(*number)),
+        Some(Source::Backup(backup)) => backup,
+        None => {
+            return Err(invalid("field `source`: name a backup, a snapshot or what was set aside"));
+        }
+    };
+    if state.data_settings().backup_to.is_empty() {
+        return Err(no_target());
+    }
+    if !(8..=64).contains(&backup.id.len()) || !backup.id.chars().all(|c| c.is_ascii_hexdigit()) {
+        return Err(invalid("field `backup.id`: write one that `clusterctl volume backups` lists"));
+    }
+    let own = state.volume(&request.volume).map(|it| &it.spec.protection.restore_command);
+    let mut commands = [Some(&request.restore_command), own].into_iter().flatten();
+    let command = match backup.method.parse() {
+        Ok(Method::Dump) => commands.find(|command| !command.is_empty()).cloned().ok_or_else(|| {
+            invalid("field `restore_command`: this backup is a dump; name the command that reads it")
+        })?,
+        _ => String::new(),
+    };
+    Ok(Earlier::Backup { id: backup.id.clone(), command })
+}
+
+/// A part that may have backups, also one that is gone.
+fn backed_up_part(state: &State, volume: &str, part: &str) -> Result<PartName, Failure> {
+    find_part(state, volume, part).or_else(|failure| {
+        let is_name = cluster_model::validate::name("volume", volume).is_ok();
+        part.parse().ok().filter(|_| is_name).ok_or(failure)
+    })
+}
+
+async fn with_target(context: &Context, volume: &str) -> Result<State, Failure> {
+    refuse_plain(context, volume).await?;
+    let state = context.read(false).await?.state;
+    if state.data_settings().backup_to.is_empty() { Err(no_target()) } else { Ok(state) }
+}
+
+fn no_target() -> Failure {
+    let message =
+        "backups have nowhere to go; name a place with `clusterctl cluster update --backup-to`";
+    Failure::new(Code::NotNow, message)
+}
+
+fn no_worker() -> Failure {
+    Failure::new(Code::NotNow, "no worker of this release is ready and has the room for that")
+}

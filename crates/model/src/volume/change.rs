@@ -1,0 +1,147 @@
+//! What [`crate::Command::ChangeData`] carries.
+
+use serde::{Deserialize, Serialize};
+
+use super::backups::{Backup, Run};
+use super::copies::{Cause, CopyState};
+use super::moving::Source;
+use super::restoring::Snapshot;
+use super::{PartName, VolumeSpec};
+use crate::cluster::Secret;
+use crate::id::{NodeId, ServiceId};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum DataChange {
+    /// What is none stays. The key is taken only with the first target.
+    Settings {
+        backup_to: Option<String>,
+        backup_credentials: Option<String>,
+        second_copy: Option<bool>,
+        key: Secret,
+    },
+    /// The leader has stored the state at this target, or failed to.
+    StateBackedUp { target: String, error: Option<String> },
+    /// A volume whose first part is copied from a folder that programs still write.
+    ImportLive { name: String, spec: Box<VolumeSpec>, source: Source, ticket: u64 },
+    /// They have stopped: the rest follows.
+    FinishImport { name: String },
+    /// Refused unless the part has this epoch.
+    Part { at: PartAt, change: PartChange },
+    /// Orders the second copies to take over, all or none. They are on one node.
+    OrderTakeover { parts: Vec<PartAt>, cause: Cause, accepts_loss: bool },
+    /// Makes them the homes, all or none.
+    TakeOver { parts: Vec<PartAt>, order: u64, ticket: u64 },
+    /// A new volume whose first part gets earlier data of another one, which need not exist any more.
+    RestoreAs {
+        name: String,
+        spec: Box<VolumeSpec>,
+        volume: String,
+        part: PartName,
+        from: Earlier,
+        node: NodeId,
+        ticket: u64,
+    },
+    /// As [`crate::Command::RollBackService`], and each part goes back to the snapshot of this number: all or nothing.
+    RollBack { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAt, u64)>, ticket: u64 },
+    /// After a recovery: all workers are gone for good, and parts come back from their newest backups.
+    LoseMachines,
+}
+
+/// A part as its proposer saw it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PartAt {
+    pub volume: String,
+    pub part: PartName,
+    pub epoch: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum PartChange {
+    /// Begins a transfer to btrfs on its home.
+    Convert {
+        ticket: u64,
+    },
+    /// The second copy is to be there; one elsewhere is given up. On the same node it keeps its data.
+    PlaceSecond {
+        node: NodeId,
+        leased: bool,
+        ticket: u64,
+    },
+    DropSecond,
+    /// The home's report under this ticket.
+    Shipped {
+        ticket: u64,
+        state: CopyState,
+        trouble: Option<String>,
+        home_failed: bool,
+    },
+    /// The report of the second copy's node on this order.
+    Ready {
+        order: u64,
+        is_late: bool,
+        error: Option<String>,
+    },
+    /// The home is back.
+    CallOffTakeover {
+        order: u64,
+    },
+    /// The home's report.
+    Snapshots {
+        kept: Vec<Snapshot>,
+        for_room: bool,
+    },
+    /// What was set aside under this number has had its time.
+    DropAside {
+        number: u64,
+    },
+    /// Refused while other work is under way, or the last backup is not the one whose try had the ticket `after`.
+    BeginRun {
+        run: Run,
+        after: Option<u64>,
+    },
+    Restore {
+        from: Earlier,
+        node: Option<NodeId>,
+        home_is_off: bool,
+        ticket: u64,
+    },
+    /// The next try of a restore that is needed.
+    TryRestore {
+        node: NodeId,
+        ticket: u64,
+    },
+    /// The end of a run or a restore.
+    Finished {
+        ticket: u64,
+        error: Option<String>,
+        backup: Option<Backup>,
+    },
+}
+
+/// Earlier data of a part, as users name it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Earlier {
+    /// With a command it is a dump.
+    Backup {
+        id: String,
+        command: String,
+    },
+    Snapshot(u64),
+    Aside(u64),
+}
+
+impl DataChange {
+    pub fn of_part(volume: &str, part: PartName, epoch: u64, change: PartChange) -> Self {
+        DataChange::Part { at: PartAt { volume: volume.to_owned(), part, epoch }, change }
+    }
+}
+
+impl std::fmt::Display for PartAt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.volume, self.part)
+    }
+}

@@ -1,0 +1,223 @@
+//! Second copies, and how one takes over.
+//!
+//! *Flow*: the home ships differences to another node, and reports when the copy is current or late. A container that
+//! has the part runs only while a manager or that node answers its worker: that is its *lease*. When the home is down,
+//! the other node is told to take over: it stops answering, waits for the end of the lease, and reports. Once the
+//! managers have waited for their part of the lease too, one entry of the log makes it the home.
+//! *On failure* before that entry nothing has changed: a home that returns ends the takeover.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Part, unset};
+use crate::id::NodeId;
+use crate::state::State;
+
+/// Without an answer for so long, a worker stops the containers that have a leased part.
+pub const LEASE_STOP_MS: u64 = 15_000;
+/// After so long their shims kill them, whatever their grace period is.
+pub const LEASE_KILL_MS: u64 = 25_000;
+/// After so long they have surely ended.
+pub const LEASE_OVER_MS: u64 = LEASE_KILL_MS + 5_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SecondCopy {
+    pub node: NodeId,
+    /// Always higher than the part's, whose epoch it becomes.
+    pub epoch: u64,
+    /// Random. What was reported under another one does not count.
+    pub ticket: u64,
+    pub state: CopyState,
+    /// When it got this state.
+    pub since_ms: u64,
+    /// The home enforces the lease before it reports the copy as current.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub leased: bool,
+    /// It was current under this ticket.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub confirmed: bool,
+    /// Earlier epochs on its node that it goes on from, until it is current.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub continues: Vec<u64>,
+    /// The number of the [`super::restoring::Aside`] that their writable data becomes; 0: none.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub sets_aside: u64,
+    /// Why data does not get there.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub trouble: Option<String>,
+    /// The home says that its own file system has I/O errors.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub home_failed: bool,
+    #[serde(default, skip_serializing_if = "unset")]
+    pub takeover: Option<Takeover>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+pub enum CopyState {
+    /// Not whole: it never takes over.
+    Filling,
+    Current,
+    /// It has what was written until then, if that is known.
+    Late {
+        as_of_ms: Option<u64>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Takeover {
+    /// The log index of the order.
+    pub order: u64,
+    pub begun_at_ms: u64,
+    pub cause: Cause,
+    /// A user has accepted what a late copy lacks.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub accepts_loss: bool,
+    /// The node of the copy has done its waiting.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub ready: bool,
+}
+
+/// Why the home's containers will have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Cause {
+    /// It is down, and the lease runs out.
+    Down,
+    /// It is down, and a user vouches that it is off.
+    Off,
+    /// Its file system has I/O errors. The part is closed, and the home reports the end of its tasks.
+    Failed,
+}
+
+impl SecondCopy {
+    pub(crate) fn new(node: NodeId, epoch: u64, ticket: u64, leased: bool, at_ms: u64) -> Self {
+        Self {
+            node,
+            epoch,
+            ticket,
+            state: CopyState::Filling,
+            since_ms: at_ms,
+            leased,
+            confirmed: false,
+            continues: Vec::new(),
+            sets_aside: 0,
+            trouble: None,
+            home_failed: false,
+            takeover: None,
+        }
+    }
+
+    /// It keeps its data, and is not current until its home says so again.
+    pub(crate) fn begin_again(&mut self, ticket: u64, at_ms: u64) {
+        (self.ticket, self.since_ms, self.confirmed) = (ticket, at_ms, false);
+        self.state = self.state_after(CopyState::Filling);
+    }
+
+    /// Others may have gone on from the state that has this.
+    pub(super) fn recovered(self) -> Self {
+        Self {
+            state: self.state_after(CopyState::Filling),
+            takeover: None,
+            confirmed: false,
+            ..self
+        }
+    }
+
+    /// Its state after a report. A home that has restarted calls a copy filling that may well be whole: users can still
+    /// ask for that one, and its node refuses if it is not.
+    pub fn state_after(&self, reported: CopyState) -> CopyState {
+        match (self.state, reported) {
+            (_, CopyState::Current) => reported,
+            (CopyState::Current, CopyState::Filling) => CopyState::Late { as_of_ms: None },
+            (CopyState::Late { .. }, _) | (CopyState::Filling, CopyState::Filling) => self.state,
+            (CopyState::Current | CopyState::Filling, CopyState::Late { .. }) => reported,
+        }
+    }
+
+    /// The home has said that it enforces the lease.
+    pub fn is_surely_leased(&self) -> bool {
+        self.leased && self.confirmed
+    }
+
+    /// It has the part as it was at some moment.
+    pub fn is_whole(&self) -> bool {
+        self.state != CopyState::Filling
+    }
+
+    /// The names that it may have on its node, the newest first.
+    pub fn epochs(&self) -> impl Iterator<Item = u64> {
+        [self.epoch].into_iter().chain(self.continues.iter().rev().copied())
+    }
+}
+
+impl Part {
+    pub fn takeover(&self) -> Option<&Takeover> {
+        self.second.as_ref()?.takeover.as_ref()
+    }
+}
+
+impl State {
+    /// Its home is down or gone.
+    pub fn is_away(&self, part: &Part) -> bool {
+        part.lost || self.is_down(part.home)
+    }
+
+    /// Why its second copy cannot be told to take over, as the rest of a sentence about the part.
+    pub fn takeover_objection(
+        &self,
+        part: &Part,
+        cause: Cause,
+        accepts_loss: bool,
+    ) -> Option<String> {
+        let Some(second) = &part.second else { return Some("has no second copy".to_owned()) };
+        let name = |id| self.node(id).map_or("", |node| node.name.as_str());
+        let (home, other) = (name(part.home), name(second.node));
+        let has_failed = match cause {
+            Cause::Down | Cause::Off => self.is_away(part),
+            // Another part of its task may be the one that failed.
+            Cause::Failed => !self.is_away(part),
+        };
+        Some(match second.state {
+            _ if !has_failed => {
+                format!("is on {home}, which is not down; `clusterctl volume move` loses nothing")
+            }
+            _ if self.is_down(second.node) => format!("has its copy on {other}, which is down too"),
+            CopyState::Filling => format!("has a copy on {other} that is not whole yet"),
+            CopyState::Late { .. } if !accepts_loss => {
+                format!(
+                    "has a late copy on {other}; add --accept-loss to go on without the last writes"
+                )
+            }
+            _ if part.restore.is_some() => "is being restored".to_owned(),
+            _ if cause == Cause::Down && !second.is_surely_leased() => format!(
+                "may still be written on {home}; make sure that it is off, and add --home-is-off"
+            ),
+            CopyState::Current | CopyState::Late { .. } => return None,
+        })
+    }
+
+    /// The reason for a takeover has held ever since its order.
+    pub fn stands(&self, part: &Part, takeover: &Takeover) -> bool {
+        let home = self.node(part.home);
+        match takeover.cause {
+            Cause::Down | Cause::Off => {
+                self.is_away(part) && home.is_none_or(|home| home.down_index < takeover.order)
+            }
+            Cause::Failed => !self.is_away(part),
+        }
+    }
+}
+
+impl fmt::Display for CopyState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            CopyState::Filling => "filling",
+            CopyState::Current => "current",
+            CopyState::Late { .. } => "late",
+        })
+    }
+}

@@ -1,0 +1,85 @@
+//! Which nodes hold which copies of a part. What a change leaves out of these is thrown away, and nothing else is.
+
+use std::collections::BTreeSet;
+
+use super::Part;
+use super::protection::Form;
+use super::restoring::Origin;
+use crate::id::NodeId;
+
+impl Part {
+    /// The node and epoch of each copy that is still needed.
+    pub(crate) fn copies(&self) -> BTreeSet<(NodeId, u64)> {
+        let mut copies = BTreeSet::new();
+        copies.extend((self.epoch > 0).then_some((self.home, self.epoch)));
+        copies.extend(self.transfer.iter().map(|transfer| (transfer.to, transfer.epoch)));
+        copies.extend(self.restore.iter().filter_map(|it| Some((it.node?, it.epoch))));
+        if let Some(second) = &self.second {
+            copies.extend(second.epochs().map(|epoch| (second.node, epoch)));
+        }
+        for aside in &self.asides {
+            copies.extend(aside.epochs.iter().map(|epoch| (aside.node, *epoch)));
+        }
+        copies
+    }
+
+    /// The node of each image that the part takes room for. A copy with several names counts once.
+    pub(crate) fn images(&self) -> Vec<NodeId> {
+        let mut images = BTreeSet::new();
+        let coming = self.transfer.iter().map(|transfer| (transfer.to, transfer.epoch));
+        images
+            .extend(coming.chain(self.restore.iter().filter_map(|it| Some((it.node?, it.epoch)))));
+        images.extend(self.second.iter().map(|second| (second.node, second.epoch)));
+        images.extend(self.asides.iter().filter_map(|it| Some((it.node, *it.epochs.last()?))));
+        let is_image = !self.lost && self.form != Some(Form::Folder);
+        if is_image && (self.epoch > 0 || images.is_empty()) {
+            images.insert((self.home, self.epoch));
+        }
+        images.into_iter().map(|(node, _)| node).collect()
+    }
+
+    /// Nothing is about to give it another home or other data.
+    pub fn is_settled(&self) -> bool {
+        self.epoch > 0
+            && !self.lost
+            && self.transfer.is_none()
+            && self.restore.is_none()
+            && self.takeover().is_none()
+    }
+
+    /// This copy is the part from now on.
+    pub(crate) fn settle(&mut self, home: NodeId, epoch: u64, at_ms: u64) {
+        (self.home, self.epoch) = (home, epoch);
+        (self.written, self.lost) = (true, false);
+        (self.transfer, self.trouble) = (None, None);
+        self.backups.end_run(Some("the part got another home meanwhile".to_owned()), at_ms);
+    }
+
+    /// Its second copy gets a higher epoch, and with it what is set aside in that copy.
+    pub(crate) fn rename_second(&mut self, epoch: u64) {
+        let Some(second) = &mut self.second else { return };
+        for aside in &mut self.asides {
+            if aside.node == second.node && aside.epochs.contains(&second.epoch) {
+                aside.epochs.push(epoch);
+            }
+        }
+        second.continues.push(second.epoch);
+        second.epoch = epoch;
+    }
+
+    /// It is gone with all that it had, but for the home's own copy.
+    pub(crate) fn forget_node(&mut self, node: NodeId, at_ms: u64) {
+        let gone = || Some("its node was removed".to_owned());
+        self.second.take_if(|second| second.node == node);
+        self.asides.retain(|aside| aside.node != node);
+        if self.backups.run.as_ref().is_some_and(|run| run.node == node) {
+            self.backups.end_run(gone(), at_ms);
+        }
+        if let Some(mut restore) = self.restore.take_if(|restore| restore.node == Some(node)) {
+            self.restored = Some(super::Outcome { ticket: restore.ticket, at_ms, error: gone() });
+            restore.node = None;
+            let can_go_on = restore.is_needed && matches!(restore.origin, Origin::Backup { .. });
+            self.restore = can_go_on.then_some(restore);
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! What protects the data of volumes: conversions, second copies, takeovers, backups and restores.
+//!
+//! The leader asks once a second. Each change is a command of its own, which `apply` checks again.
+
+pub mod backups;
+mod copies;
+pub mod group;
+mod restores;
+mod rollback;
+mod takeovers;
+
+use cluster_model::understanding::KNOWS_COPIES;
+use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::{Part, Volume};
+use cluster_model::{Command, Node, NodeId, NodeState, State, apply};
+
+use crate::now::Now;
+use crate::storm::Storms;
+pub use copies::why_none as why_no_second_copy;
+use group::Groups;
+pub use restores::node_for as node_for_restore;
+pub use rollback::snapshots_to_go_back;
+pub use takeovers::parts_to_take_over;
+
+/// In one plan; the next one has the rest.
+const CHANGES_MAX: usize = 64;
+/// After a conversion that failed.
+const CONVERT_AGAIN_MS: u64 = 60_000;
+
+/// A plan in the making.
+struct Plan<'a> {
+    /// With the changes so far, so that two parts are not promised the same room.
+    state: State,
+    now: Now,
+    mint: &'a mut dyn FnMut() -> u64,
+    changes: Vec<DataChange>,
+}
+
+/// The changes that are due. `mint` makes tickets.
+pub fn plan(state: &State, now: Now, mint: &mut dyn FnMut() -> u64) -> Vec<DataChange> {
+    if !state.has_had_protection() {
+        return Vec::new();
+    }
+    let mut plan = Plan { state: state.clone(), now, mint, changes: Vec::new() };
+    let groups = Groups::of(state);
+    // Services wait for these, so they come first.
+    let storms = std::cell::LazyCell::new(|| Storms::of(state, now.ms));
+    for group in groups.all() {
+        takeovers::plan(&mut plan, group, &storms);
+    }
+    for group in groups.all() {
+        for at in &group.parts {
+            restores::plan(&mut plan, group, at);
+            convert(&mut plan, at);
+            backups::plan(&mut plan, at);
+        }
+        copies::plan(&mut plan, group);
+    }
+    plan.changes
+}
+
+impl Plan<'_> {
+    /// Takes a change that `apply` would take.
+    fn add(&mut self, change: DataChange) {
+        if self.changes.len() == CHANGES_MAX {
+            return;
+        }
+        let command = Command::ChangeData { change: change.clone(), at_ms: self.now.ms };
+        if apply(&mut self.state, u64::MAX, &command).reply.is_ok() {
+            self.changes.push(change);
+        }
+    }
+
+    fn change(&mut self, at: &PartAt, change: PartChange) {
+        self.add(DataChange::Part { at: at.clone(), change });
+    }
+
+    fn has_lasted(&self, begun_ms: u64, span_ms: u64) -> bool {
+        self.now.until(begun_ms, span_ms).is_none()
+    }
+}
+
+fn find<'a>(state: &'a State, at: &PartAt) -> Option<(&'a Volume, &'a Part)> {
+    let volume = state.volume(&at.volume)?;
+    Some((volume, volume.parts.get(&at.part).filter(|part| part.epoch == at.epoch)?))
+}
+
+/// The node, if its worker is there and knows this work.
+pub fn able_node(state: &State, id: NodeId) -> Option<&Node> {
+    state.node(id).filter(|node| is_able(node))
+}
+
+fn is_able(node: &Node) -> bool {
+    node.state == NodeState::Ready && node.description.understands() >= KNOWS_COPIES
+}
+
+fn convert(plan: &mut Plan<'_>, at: &PartAt) {
+    let Some((volume, part)) = find(&plan.state, at) else { return };
+    let has_rested = part.trouble.iter().all(|it| plan.has_lasted(it.at_ms, CONVERT_AGAIN_MS));
+    let is_free = part.is_settled() && part.backups.run.is_none() && has_rested;
+    if volume.is_to_convert(part) && is_free && able_node(&plan.state, part.home).is_some() {
+        let ticket = (plan.mint)();
+        plan.change(at, PartChange::Convert { ticket });
+    }
+}

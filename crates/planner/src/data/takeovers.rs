@@ -1,0 +1,77 @@
+//! When second copies take over: the home is down, no storm is on, they are current, and its containers have surely
+//! ended.
+
+use std::ops::Deref;
+
+use cluster_model::State;
+use cluster_model::volume::Part;
+use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::copies::{Cause, LEASE_OVER_MS, Takeover};
+
+use super::group::Group;
+use super::{Plan, find};
+use crate::storm::Storms;
+
+pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, storms: &impl Deref<Target = Storms>) {
+    let state = plan.state.clone();
+    let parts = || group.parts.iter().filter_map(|at| Some((at, find(&state, at)?.1)));
+    if let Some(takeover) = parts().find_map(|(_, part)| part.takeover()) {
+        let order = takeover.order;
+        let ordered = parts().filter(|(_, it)| it.takeover().is_some_and(|it| it.order == order));
+        return go_on(plan, group, &ordered.collect::<Vec<_>>(), takeover);
+    }
+    let has_failed = |part: &Part| part.second.as_ref().is_some_and(|second| second.home_failed);
+    let failed =
+        parts().find(|(_, it)| it.second.is_some() && (state.is_away(it) || has_failed(it)));
+    let Some((_, failed)) = failed else { return };
+    let cause = if state.is_away(failed) { Cause::Down } else { Cause::Failed };
+    let is_held = state.node(failed.home).is_some_and(|home| storms.holds(home).is_some());
+    if cause == Cause::Down && (is_held || group.waits_for_home(&state) && !failed.lost) {
+        return;
+    }
+    if let Ok(parts) = parts_to_take_over(&state, group, failed) {
+        plan.add(DataChange::OrderTakeover { parts, cause, accepts_loss: false });
+    }
+}
+
+/// The parts that have to go with this one, or why its tasks could not run at its second copy.
+pub fn parts_to_take_over(
+    state: &State,
+    group: &Group,
+    part: &Part,
+) -> Result<Vec<PartAt>, String> {
+    let node_of = |part: &Part| part.second.as_ref().map(|second| second.node);
+    let parts = group.parts.iter().filter_map(|at| Some((at, find(state, at)?.1)));
+    let with_it = parts.filter(|(_, other)| other.home == part.home);
+    let checked = with_it.map(|(at, other)| match node_of(other) == node_of(part) {
+        true => Ok(at.clone()),
+        false => Err(format!(
+            "its task also needs {at}, which has no copy on the same node; restore that part there, or \
+             reset it, first"
+        )),
+    });
+    checked.collect()
+}
+
+fn go_on(plan: &mut Plan<'_>, group: &Group, ordered: &[(&PartAt, &Part)], takeover: &Takeover) {
+    let Some((_, first)) = ordered.first() else { return };
+    let (state, order) = (&plan.state, takeover.order);
+    let is_whole = parts_to_take_over(state, group, first)
+        .is_ok_and(|all| all.iter().all(|at| ordered.iter().any(|(ordered, _)| *ordered == at)));
+    let is_there = first.second.iter().all(|second| !state.is_down(second.node));
+    // One of them may have turned out to be late.
+    if !is_whole || !is_there || !state.stands(first, takeover) {
+        ordered.iter().for_each(|(at, _)| plan.change(at, PartChange::CallOffTakeover { order }));
+        return;
+    }
+    // The home counts from an answer that it got before it was down, and that may be written by the clock of a
+    // leader that is no more.
+    let since_ms = plan.now.since(takeover.begun_at_ms).max(plan.now.leads_since_ms);
+    let has_stopped =
+        takeover.cause != Cause::Down || plan.now.ms >= since_ms.saturating_add(LEASE_OVER_MS);
+    if has_stopped {
+        let parts = ordered.iter().map(|(at, _)| (*at).clone()).collect();
+        let ticket = (plan.mint)();
+        plan.add(DataChange::TakeOver { parts, order, ticket });
+    }
+}
