@@ -208,10 +208,10 @@ fn routes_read_and_write_as_ever() {
 #[test]
 fn files_of_a_newer_release_are_refused_by_name_with_the_way_out() {
     let (_root, dir) = folder();
-    fs::write(dir.member(), br#"{"version": 2, "name": {"first": "a"}}"#).unwrap();
+    fs::write(dir.member(), br#"{"version": 3, "name": {"first": "a"}}"#).unwrap();
     let error = Member::load(&dir).unwrap_err();
-    assert!(matches!(error, member::Error::UnknownVersion { found: 2, .. }), "{error}");
-    says(&error.to_string(), &dir.member());
+    assert!(matches!(error, member::Error::UnknownVersion { found: 3, .. }), "{error}");
+    says(&error.to_string(), &dir.member(), 2);
 
     let body = br#"{"version": 2, "stamp": 5}"#;
     let mut bytes = format!("{:08x}\n", crc32fast::hash(body)).into_bytes();
@@ -219,11 +219,12 @@ fn files_of_a_newer_release_are_refused_by_name_with_the_way_out() {
     fs::write(dir.assignments(), bytes).unwrap();
     let error = store::load(&dir.assignments()).unwrap_err();
     assert!(matches!(error, store::Error::UnknownVersion { found: 2, .. }), "{error}");
-    says(&error.to_string(), &dir.assignments());
+    says(&error.to_string(), &dir.assignments(), 1);
 }
 
-fn says(text: &str, path: &Path) {
-    for part in [&*path.display().to_string(), "version 2", "knows version 1", "newer"] {
+fn says(text: &str, path: &Path, known: u32) {
+    let (found, known) = (format!("version {}", known + 1), format!("knows version {known}"));
+    for part in [&*path.display().to_string(), &found, &known, "newer"] {
         assert!(text.contains(part), "does not say `{part}`: {text}");
     }
 }

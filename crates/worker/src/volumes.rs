@@ -4,9 +4,11 @@
 //! is sent, taken in and thrown away the managers say ([`work`]); nothing here ends data by itself.
 
 mod age;
+pub mod btrfs;
 pub mod claims;
 mod elsewhere;
 pub mod enclosed;
+pub mod file_systems;
 mod frames;
 pub mod holds;
 pub mod laid;
@@ -17,6 +19,7 @@ pub mod receiving;
 pub mod sending;
 pub mod sized;
 mod subpath;
+pub mod subvolumes;
 pub mod work;
 
 use std::fs;
@@ -134,7 +137,7 @@ fn place(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<Locat
         return Err(missing(kept));
     }
     let claim = volumes.claims.claim(folder.clone(), assignment.task.0);
-    let host_path = sized::open(&claim, given.size_bytes);
+    let host_path = sized::open(&volumes.node.parts.file_systems, &claim, given.form());
     let host_path = host_path.map_err(|source| Error::Folder { name: name.to_owned(), source })?;
     if given.written && !host_path.exists() {
         return Err(missing(host_path));

@@ -4,10 +4,10 @@
 //! is there is never touched. Containers that want the same new one wait for each other.
 
 use std::collections::HashMap;
-use std::fs::{self, DirBuilder, File, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::AT_FDCWD;
@@ -15,7 +15,7 @@ use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
 
 use crate::shim::user::Root;
-use crate::within::unfinished;
+use crate::within;
 
 /// Attributes of the file system that a copy has its own of.
 const NOT_COPIED: [&str; 2] = ["trusted.overlay.", "security.selinux"];
@@ -48,12 +48,7 @@ pub fn make(volume: &Path, target: &Path, root: &Root, fill: Fill) -> io::Result
     if volume.exists() {
         return Ok(());
     }
-    let unfinished = unfinished(volume);
-    match fs::remove_dir_all(&unfinished) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    DirBuilder::new().mode(0o755).create(&unfinished)?;
+    let unfinished = within::begin(volume)?;
     let (uid, gid) = fill.owner;
     lchown(&unfinished, Some(uid), Some(gid))?;
     if let Some(folder) = root.folder(target)? {

@@ -6,6 +6,8 @@ use cluster_model::volume::PartCopy;
 use cluster_pb::dispatcher::v1 as pb;
 use serde::{Deserialize, Serialize};
 
+use crate::volumes::file_systems::Form;
+
 /// What a task gets of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GivenVolume {
@@ -21,13 +23,20 @@ pub struct GivenVolume {
     /// Of each part; 0: no bound.
     #[serde(default)]
     pub size_bytes: u64,
+    /// If the copy has to be made.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub btrfs: bool,
 }
 
 impl GivenVolume {
+    pub fn form(&self) -> Form {
+        Form { size_bytes: self.size_bytes, btrfs: self.btrfs }
+    }
+
     pub fn from_pb(volume: pb::TaskVolume) -> Result<Self, String> {
         let pb::TaskVolume { name, copy, written, alone, options, size_bytes, .. } = volume;
         let copy = copy.map(copy_from_pb).transpose()?;
-        Ok(Self { name, copy, written, alone, options, size_bytes })
+        Ok(Self { name, copy, written, alone, options, size_bytes, btrfs: false })
     }
 }
 

@@ -32,6 +32,7 @@ use crate::node::data_dir::DataDir;
 use crate::node::describe;
 use crate::node::disk;
 use crate::volumes::sending::Rsync;
+use crate::volumes::sized::ImageFiles;
 use crate::worker::{self, Setup, Worker};
 use crate::{ingress, traffic, volumes};
 
@@ -197,6 +198,7 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
             logins: Logins::default(),
         }),
         network: network.handle(),
+        file_systems: Arc::new(ImageFiles::new(data.clone())),
         balancers: Arc::new(network.traffic.clone()),
     };
     let allowed_binds = args.allow_bind.iter().map(|folder| {

@@ -6,13 +6,19 @@
 //! version here, and older programs refuse the folder before they touch it.
 
 use std::path::PathBuf;
+use std::sync::Mutex;
 
+use cluster_daemon::lock;
 use serde::{Deserialize, Serialize};
 
 use crate::node::data_dir::DataDir;
 use crate::node::durable;
 
-const VERSION: u32 = 1;
+const FIRST_VERSION: u32 = 1;
+/// Of a folder that has had a btrfs image, which older workers would take for ext4.
+const VERSION: u32 = 2;
+/// The version is read and written back.
+static STORING: Mutex<()> = Mutex::new(());
 /// Managers worth remembering.
 const MANAGERS_MAX: usize = 16;
 
@@ -59,7 +65,7 @@ impl Member {
         let Some(bytes) = durable::read(&path)? else { return Ok(None) };
         let damaged = |source| Error::Damaged { path: path.clone(), source };
         let found = durable::version(&bytes).map_err(damaged)?;
-        if found != VERSION {
+        if !(FIRST_VERSION..=VERSION).contains(&found) {
             return Err(Error::UnknownVersion { path, found });
         }
         let stored: Stored = serde_json::from_slice(&bytes).map_err(damaged)?;
@@ -68,8 +74,14 @@ impl Member {
     }
 
     pub fn store(&self, dir: &DataDir) -> Result<(), Error> {
+        let _alone = lock(&STORING);
+        let found = durable::read(&dir.member())?.and_then(|bytes| durable::version(&bytes).ok());
+        self.store_as(dir, found.unwrap_or(FIRST_VERSION))
+    }
+
+    fn store_as(&self, dir: &DataDir, version: u32) -> Result<(), Error> {
         let stored = Stored {
-            version: VERSION,
+            version,
             name: self.name.clone(),
             boot: self.boot,
             managers: self.managers.clone(),
@@ -89,6 +101,12 @@ impl Member {
         self.managers = managers;
         true
     }
+}
+
+/// Before a btrfs image is made.
+pub fn note_btrfs(dir: &DataDir) -> Result<(), Error> {
+    let _alone = lock(&STORING);
+    Member::load(dir)?.map_or(Ok(()), |member| member.store_as(dir, VERSION))
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::networks::Networks;
+use crate::volumes::file_systems::FileSystems;
 
 /// Images of this node.
 #[async_trait]
@@ -197,4 +198,5 @@ pub struct Parts {
     pub images: Arc<dyn Images>,
     pub network: Arc<dyn Network>,
     pub balancers: Arc<dyn Balancers>,
+    pub file_systems: Arc<dyn FileSystems>,
 }

@@ -15,6 +15,7 @@ use cluster_runtime::Runtime;
 use tokio::sync::watch;
 
 use crate::node::{Attached, Balancers, Images, Network, NetworkError, Parts, Place};
+use crate::volumes::file_systems::plain::PlainFolders;
 
 /// Parts around a runtime, usually a simulated one.
 pub fn parts(runtime: Arc<dyn Runtime>, balancers: Arc<SimulatedBalancers>) -> Parts {
@@ -27,7 +28,13 @@ pub fn parts_with(
     balancers: Arc<SimulatedBalancers>,
     network: SimulatedNetwork,
 ) -> Parts {
-    Parts { runtime, images: Arc::new(SimulatedImages), network: Arc::new(network), balancers }
+    Parts {
+        runtime,
+        images: Arc::new(SimulatedImages),
+        network: Arc::new(network),
+        balancers,
+        file_systems: Arc::new(PlainFolders),
+    }
 }
 
 /// Has every image except those of the registry `missing.invalid`.

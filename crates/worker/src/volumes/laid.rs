@@ -160,7 +160,7 @@ fn write(parent: &OwnedFd, name: &OsStr, file: &LaidFile, volume: &File) -> io::
 
 /// A file of a volume by itself, made empty if it is not there. Blocking.
 pub fn mount_file(volume: &Path, path: &str, mode: u32, at: &Path) -> io::Result<()> {
-    fs::create_dir_all(volume)?;
+    super::sized::make_empty(volume)?;
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
     let parent =
         if parent.is_empty() { within::root(volume)? } else { within::open(volume, parent)? };

@@ -15,8 +15,9 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::Volumes;
 use super::enclosed::{Given, TO, rsync};
+use super::file_systems::Form;
 use super::sending::{NO_RSYNC, Opening, judge, open, sync};
-use super::{age, frames};
+use super::{age, frames, sized};
 use crate::assignments::copy_from_pb;
 use crate::images;
 
@@ -121,10 +122,10 @@ async fn take(
     let (copy, size_bytes) = (item.to.ok_or("the managers named no copy")?, item.size_bytes);
     let claim =
         Arc::new(volumes.claims.claim(volumes.node.data.part(&copy_from_pb(copy)?), ticket));
-    let folder = open(&claim, size_bytes).await;
+    let folder = open(volumes, &claim, Form { size_bytes, btrfs: false }).await;
     let folder = folder.map_err(|error| format!("on {}: {error}", volumes.node.name))?;
     let failed = |error: io::Error| format!("on {}: {}", volumes.node.name, chain(&error));
-    fs::create_dir_all(&folder).map_err(failed)?;
+    sized::make_empty(&folder).map_err(failed)?;
     let args = checked(args)?;
     let given = Given { to: Some(&folder), ..Given::default() };
     let rsync = rsync(&volumes.node.data, &given).and_then(|mut rsync| {

@@ -20,6 +20,7 @@ use tokio::net::UnixListener;
 use super::Volumes;
 use super::claims::Claim;
 use super::enclosed::{FROM, Given, PIPE, TO, rsync};
+use super::file_systems::Form;
 use super::work::Carrier;
 use super::{age, frames, sized};
 use crate::assignments::copy_from_pb;
@@ -62,6 +63,7 @@ impl Rsync {
 impl Carrier for Rsync {
     async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), String> {
         let claim = |copy| Arc::new(volumes.claims.claim(copy, item.ticket));
+        let form = Form { size_bytes: item.size_bytes, btrfs: false };
         // Until all is copied.
         let mut claimed = None;
         let from = match item.path.as_str() {
@@ -73,10 +75,10 @@ impl Carrier for Rsync {
                 if item.last {
                     volumes.holds.idle(&copy).await;
                 }
-                let from = open(claimed.insert(claim(copy)), item.size_bytes).await?;
+                let from = open(volumes, claimed.insert(claim(copy)), form).await?;
                 if !item.written {
                     // No task has used it yet, so it goes over empty.
-                    fs::create_dir_all(&from).map_err(|error| chain(&error))?;
+                    sized::make_empty(&from).map_err(|error| chain(&error))?;
                 }
                 from
             }
@@ -85,7 +87,7 @@ impl Carrier for Rsync {
         match item.node_id == volumes.node.id {
             true => {
                 let to = claim(volumes.node.data.part(&named(item.to.clone())?));
-                keep_here(volumes, &from, &open(&to, item.size_bytes).await?).await
+                keep_here(volumes, &from, &open(volumes, &to, form).await?).await
             }
             false => send_away(volumes, &self.0, item, &from).await,
         }
@@ -108,9 +110,9 @@ fn check(copy: &Path, size_bytes: u64) -> Result<(), String> {
 }
 
 /// The folder of a copy, ready to be read or written as long as the claim is kept.
-pub async fn open(claim: &Arc<Claim>, size_bytes: u64) -> Result<PathBuf, String> {
-    let claim = claim.clone();
-    let opened = cluster_daemon::blocking(move || sized::open(&claim, size_bytes)).await;
+pub async fn open(volumes: &Volumes, claim: &Arc<Claim>, form: Form) -> Result<PathBuf, String> {
+    let (file_systems, claim) = (volumes.node.parts.file_systems.clone(), claim.clone());
+    let opened = cluster_daemon::blocking(move || sized::open(&file_systems, &claim, form)).await;
     opened.map_err(io::Error::other).and_then(|opened| opened).map_err(|error| chain(&error))
 }
 
@@ -134,7 +136,7 @@ fn source(volumes: &Volumes, path: &str) -> Result<PathBuf, String> {
 /// Into another folder of this node. Data that was not the cluster's brings no device files into it.
 async fn keep_here(volumes: &Volumes, from: &Path, to: &Path) -> Result<(), String> {
     let failed = |error: io::Error| chain(&error);
-    fs::create_dir_all(to).map_err(failed)?;
+    sized::make_empty(to).map_err(failed)?;
     let given = Given { from: Some(from), to: Some(to), socket: None };
     let mut rsync = rsync(&volumes.node.data, &given).map_err(not_started)?;
     rsync.args(ARGS).args([FIRST, "--whole-file", "--no-devices", FROM, TO]);

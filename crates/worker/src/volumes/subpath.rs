@@ -14,7 +14,7 @@ use nix::mount::{MsFlags, mount as mount_at};
 /// that is a number. Blocking.
 pub fn mount(volume: &Path, subpath: &str, user: Option<&str>, at: &Path) -> io::Result<()> {
     if !volume.exists() {
-        fs::create_dir_all(volume)?;
+        super::sized::make_empty(volume)?;
         if let Some((uid, gid)) = user.and_then(numbers) {
             std::os::unix::fs::lchown(volume, Some(uid), Some(gid))?;
         }

@@ -4,6 +4,7 @@
 //! longer request it. *On failure* of this worker everything is done again: copying twice costs little.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::claims::Claims;
 use super::holds::Holds;
 use super::sized;
+use super::subvolumes::Subvolumes;
 use crate::assignments::copy_from_pb;
 use crate::node::Node;
 
@@ -57,6 +59,11 @@ impl Volumes {
             holds: Holds::default(),
             claims: Claims::default(),
         }
+    }
+
+    /// Of a copy on btrfs.
+    pub fn subvolumes(&self, copy: &Path) -> Subvolumes {
+        Subvolumes::new(&self.node.parts.file_systems, copy)
     }
 }
 
@@ -216,8 +223,9 @@ async fn keep_up(volumes: &Volumes) {
 async fn keep(volumes: &Volumes, part: pb::SizedPart) {
     let Some(Ok(copy)) = part.copy.map(copy_from_pb) else { return };
     let claim = volumes.claims.claim(volumes.node.data.part(&copy), 0);
-    let kept = cluster_daemon::blocking(move || sized::keep(&claim, part.size_bytes)).await;
-    if let Ok(Err(error)) = kept {
+    let file_systems = volumes.node.parts.file_systems.clone();
+    let keep = move || sized::keep(&*file_systems, &claim, part.size_bytes);
+    if let Ok(Err(error)) = cluster_daemon::blocking(keep).await {
         tracing::warn!(%error, volume = copy.volume, "a volume does not get its room");
     }
 }
@@ -230,8 +238,9 @@ async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
     if volumes.holds.idle(&folder).now_or_never().is_none() {
         return false;
     }
+    let file_systems = volumes.node.parts.file_systems.clone();
     let removed = cluster_daemon::blocking(move || {
-        sized::close(&folder)?;
+        file_systems.close(&folder)?;
         let removed = std::fs::remove_dir_all(&folder);
         let _ = std::fs::remove_dir_all(unfinished(&folder));
         // The volume's own folder goes with the last copy.

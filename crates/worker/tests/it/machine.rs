@@ -18,6 +18,7 @@ use cluster_runtime::contract::{Bench, EmbeddedBench};
 use cluster_runtime::{Backend, ExecSpec, Runtime};
 use cluster_worker::node::host::{Bridged, Meshed};
 use cluster_worker::node::{Images, Parts};
+use cluster_worker::volumes::file_systems::plain::PlainFolders;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use tokio::sync::watch;
@@ -120,6 +121,7 @@ impl Machine {
             images: image.clone(),
             network: Arc::new(Bridged(bridge)),
             balancers: Arc::new(Meshed(mesh.clone())),
+            file_systems: Arc::new(PlainFolders),
         };
         Self { manager, runtime, image, mesh, bench, dir, parts, tls, boot: 0 }
     }

@@ -25,7 +25,6 @@ use crate::task::ending::Ending;
 use crate::task::machine::{Container, Goal};
 use crate::task::shared_networks::{self, Owner};
 use crate::volumes::holds::HeldData;
-use crate::volumes::sized;
 
 /// How often the progress of a pull is reported.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
@@ -255,7 +254,8 @@ impl Supervisor {
     async fn waits_for_room(&self) -> bool {
         let only = self.claims.iter().filter(|claim| claim.is_only());
         let copies: Vec<PathBuf> = only.map(|claim| claim.copy().to_owned()).collect();
-        let waits = move || copies.iter().any(|copy| sized::waits_for_room(copy));
+        let file_systems = self.node.parts.file_systems.clone();
+        let waits = move || copies.iter().any(|copy| file_systems.waits_for_room(copy));
         !self.claims.is_empty() && cluster_daemon::blocking(waits).await.unwrap_or(false)
     }
 

@@ -70,15 +70,23 @@ impl Device {
         }
     }
 
-    /// The file system takes all room of its file. While it is mounted, some kernels refuse that.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// It gets the size that its file has now.
+    pub fn follow_file(&self) -> io::Result<()> {
+        run("losetup", &["--set-capacity".as_ref(), self.path.as_ref()]).map(drop)
+    }
+
+    /// ext4 takes all room of its file. While it is mounted, some kernels refuse that.
     pub fn grow(&self) -> io::Result<()> {
-        run("losetup", &["--set-capacity".as_ref(), self.path.as_ref()])?;
+        self.follow_file()?;
         run("resize2fs", &[self.path.as_ref()]).map(drop)
     }
 
-    pub fn mount(&self, folder: &Path) -> io::Result<()> {
-        // Discarding would give the room back.
-        let how = ["-t", "ext4", "-o", "nodiscard"].map(OsStr::new);
+    pub fn mount(&self, folder: &Path, kind: &str, options: &str) -> io::Result<()> {
+        let how = ["-t", kind, "-o", options].map(OsStr::new);
         run("mount", &[&how[..], &[self.path.as_ref(), folder.as_ref()]].concat()).map(drop)
     }
 }

@@ -1,46 +1,22 @@
 //! With real file systems, loop devices and mounts, so as root.
 
+use std::fs::OpenOptions;
 use std::io::Read as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::process::{Child, Command, Stdio};
 
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
+use nix::mount::{MntFlags, umount2};
 
+use super::bench::{BTRFS, Bench};
 use super::*;
-use crate::volumes::claims::Claims;
+use crate::managers::member::Member;
 
 const MIB: u64 = 1 << 20;
 
-/// A node's folder with one copy. What this test mounts nobody else sees.
-struct Bench {
-    folder: tempfile::TempDir,
-    claims: Claims,
-}
-
 impl Bench {
-    fn new() -> Self {
-        let none = None::<&str>;
-        unshare(CloneFlags::CLONE_NEWNS).expect("root");
-        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private");
-        let folder = tempfile::tempdir().expect("a folder");
-        fs::create_dir_all(folder.path().join("parts/db-1")).expect("made");
-        Self { folder, claims: Claims::default() }
-    }
-
-    fn claim(&self, user: u64) -> Claim {
-        self.claims.claim(self.folder.path().join("parts/db-1/1-1"), user)
-    }
-
-    fn image(&self) -> PathBuf {
-        image(self.claim(1).copy())
-    }
-}
-
-impl Drop for Bench {
-    fn drop(&mut self) {
-        let _ = close(self.claim(1).copy());
-        let _ = umount2(&self.folder.path().join("parts"), MntFlags::MNT_DETACH);
+    /// As ext4, if it has to be made.
+    fn open(&self, claim: &Claim, size_bytes: u64) -> io::Result<PathBuf> {
+        open(&self.file_systems, claim, Form { size_bytes, btrfs: false })
     }
 }
 
@@ -63,23 +39,23 @@ fn is_sound(image: &Path) -> bool {
 fn a_volume_gets_more_room_only_while_that_harms_nobody() {
     let bench = Bench::new();
     let (old, new) = (bench.claim(1), bench.claim(2));
-    let data = open(&old, 24 * MIB).expect("made");
+    let data = bench.open(&old, 24 * MIB).expect("made");
     fs::create_dir_all(&data).expect("made");
     fs::write(data.join("rows"), vec![7; 3 << 20]).expect("written");
     let mut holder = container();
     // `volume update --size`, while it is in use; then `service restart`, which makes the next container meanwhile.
-    keep(&bench.claim(0), 64 * MIB).expect("looked after");
-    open(&new, 64 * MIB).expect("opened");
-    let kernel_grows_it = !waits_for_room(old.copy());
+    keep(&*bench.file_systems, &bench.claim(0), 64 * MIB).expect("looked after");
+    bench.open(&new, 64 * MIB).expect("opened");
+    let kernel_grows_it = !bench.file_systems.waits_for_room(old.copy());
     let measure = || measure(new.copy(), 64 * MIB).expect("measured").expect("mounted");
     assert_eq!(measure().lacks.is_none(), kernel_grows_it);
     fs::write(data.join("more"), vec![8; 3 << 20]).expect("written");
     // Nobody knows of that container, and still nothing happens to it.
     drop(old);
-    open(&new, 64 * MIB).expect("opened");
-    assert_eq!(waits_for_room(new.copy()), !kernel_grows_it);
+    bench.open(&new, 64 * MIB).expect("opened");
+    assert_eq!(bench.file_systems.waits_for_room(new.copy()), !kernel_grows_it);
     holder.kill().and_then(|()| holder.wait()).expect("it ends");
-    let data = open(&new, 64 * MIB).expect("opened");
+    let data = bench.open(&new, 64 * MIB).expect("opened");
     assert_eq!(measure().lacks, None);
     assert_eq!(measure().size_bytes, 64 * MIB);
     assert_eq!(fs::read(data.join("rows")).expect("there"), vec![7; 3 << 20]);
@@ -87,7 +63,7 @@ fn a_volume_gets_more_room_only_while_that_harms_nobody() {
     // The machine is switched off, and on again.
     umount2(new.copy(), MntFlags::empty()).expect("free");
     assert!(is_sound(&bench.image()));
-    assert!(open(&new, 64 * MIB).expect("opened").join("rows").exists());
+    assert!(bench.open(&new, 64 * MIB).expect("opened").join("rows").exists());
 }
 
 /// `mke2fs` and a weekly `fstrim` give back what is not used, and others would take it.
@@ -96,11 +72,11 @@ fn a_volume_keeps_its_room_on_the_disk() {
     let bench = Bench::new();
     let claim = bench.claim(1);
     let owned = || bench.image().metadata().expect("there").blocks() * BLOCK;
-    open(&claim, 64 * MIB).expect("made");
+    bench.open(&claim, 64 * MIB).expect("made");
     assert!(owned() >= 64 * MIB, "{}", owned());
     run("fstrim", &[claim.copy().as_ref()]).expect("trimmed");
     assert!(owned() < 32 * MIB, "{}", owned());
-    keep(&claim, 64 * MIB).expect("looked after");
+    keep(&*bench.file_systems, &claim, 64 * MIB).expect("looked after");
     assert!(owned() >= 64 * MIB, "{}", owned());
 }
 
@@ -109,7 +85,7 @@ fn a_volume_keeps_its_room_on_the_disk() {
 fn a_file_system_is_mended_or_left_to_people_before_it_is_mounted() {
     let bench = Bench::new();
     let claim = bench.claim(1);
-    open(&claim, 24 * MIB).expect("made");
+    bench.open(&claim, 24 * MIB).expect("made");
     let spoil = |how: &str| {
         umount2(claim.copy(), MntFlags::empty()).expect("free");
         for line in [how, "ssv state 2"] {
@@ -118,17 +94,77 @@ fn a_file_system_is_mended_or_left_to_people_before_it_is_mounted() {
         }
     };
     spoil("ssv state 2");
-    open(&claim, 24 * MIB).expect("mended");
+    bench.open(&claim, 24 * MIB).expect("mended");
     assert!(is_mounted(claim.copy()).expect("looked at"));
     // It has no root any more.
     spoil("clri <2>");
-    let error = open(&claim, 24 * MIB).expect_err("it is for people").to_string();
+    let error = bench.open(&claim, 24 * MIB).expect_err("it is for people").to_string();
     assert!(error.contains("run `e2fsck -f $(losetup ") && error.contains("1-1.img)`"), "{error}");
     // Somebody does.
     let how = ["--find", "--show", "--nooverlap"].map(std::ffi::OsStr::new);
     let device = run("losetup", &[&how[..], &[bench.image().as_ref()]].concat()).expect("shown");
     let mut alone = OpenOptions::new();
     let _at_work = alone.write(true).custom_flags(libc::O_EXCL).open(device.trim()).expect("free");
-    let error = open(&claim, 24 * MIB).expect_err("it is not touched meanwhile").to_string();
+    let error = bench.open(&claim, 24 * MIB).expect_err("it is not touched meanwhile").to_string();
     assert!(error.starts_with("mount: /") && error.contains("busy"), "{error}");
+}
+
+#[test]
+fn btrfs_is_known_by_its_image_and_grows_in_use() {
+    let bench = Bench::new();
+    let claim = bench.claim(1);
+    let data = open(&bench.file_systems, &claim, Form { size_bytes: 24 * MIB, ..BTRFS });
+    let data = data.expect("made");
+    assert!(!data.exists(), "its first task fills it");
+    make_empty(&data).expect("made");
+    assert_eq!(data.metadata().expect("there").ino(), 256, "the root of a subvolume");
+    fs::write(data.join("rows"), vec![7; 3 << 20]).expect("written");
+    let measure = |size| measure(claim.copy(), size).expect("measured").expect("mounted");
+    assert_eq!((measure(24 * MIB).size_bytes, measure(24 * MIB).lacks), (128 * MIB, None));
+    let mut holder = container();
+    keep(&*bench.file_systems, &bench.claim(0), 160 * MIB).expect("looked after");
+    holder.kill().and_then(|()| holder.wait()).expect("it ends");
+    assert_eq!((measure(160 * MIB).size_bytes, measure(160 * MIB).lacks), (256 * MIB, None));
+    assert!(bench.image().metadata().expect("there").blocks() * BLOCK >= 256 * MIB);
+    bench.file_systems.unmount(claim.copy()).expect("free");
+    let data = bench.open(&claim, 160 * MIB).expect("opened as what it is");
+    assert_eq!(fs::read(data.join("rows")).expect("there"), vec![7; 3 << 20]);
+}
+
+#[test]
+fn ext4_stays_ext4_whatever_is_asked_for_or_written_in_it() {
+    let bench = Bench::new();
+    let claim = bench.claim(1);
+    bench.open(&claim, 24 * MIB).expect("made");
+    assert_eq!(bench.file_systems.mount(&claim, BTRFS).expect("mounted"), Kind::Ext4);
+    bench.file_systems.unmount(claim.copy()).expect("free");
+    let image = OpenOptions::new().write(true).open(bench.image()).expect("there");
+    image.write_all_at(b"_BHRfS_M", 65_600).expect("written");
+    assert_eq!(bench.file_systems.kind(claim.copy()).expect("read"), Some(Kind::Ext4));
+}
+
+#[test]
+fn damaged_btrfs_is_left_to_people() {
+    let bench = Bench::new();
+    bench.btrfs(1);
+    bench.file_systems.unmount(&bench.copy(1)).expect("free");
+    let image = OpenOptions::new().write(true).open(bench.image()).expect("there");
+    image.write_all_at(&vec![0; 16 << 20], MIB).expect("spoiled");
+    let error = open(&bench.file_systems, &bench.claim(1), BTRFS).expect_err("it is").to_string();
+    assert!(error.contains("damaged: run `btrfs check $(losetup "), "{error}");
+}
+
+#[test]
+fn the_first_btrfs_image_closes_the_folder_to_older_workers() {
+    let bench = Bench::new();
+    let data = DataDir::new(bench.folder.path());
+    let version = || crate::node::durable::version(&fs::read(data.member()).expect("there")).ok();
+    let member = Member { name: "worker-1".into(), boot: 3, managers: vec!["a:1".into()] };
+    member.store(&data).expect("stored");
+    bench.open(&bench.claim(1), 24 * MIB).expect("made");
+    assert_eq!(version(), Some(1));
+    bench.btrfs(2);
+    assert_eq!(Member::load(&data).expect("read").as_ref(), Some(&member));
+    member.store(&data).expect("stored at the next start");
+    assert_eq!(version(), Some(2));
 }

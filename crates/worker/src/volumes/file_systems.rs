@@ -1,0 +1,71 @@
+//! What the worker needs of the file systems that copies with a size are in. The real ones are images
+//! ([`super::sized::ImageFiles`]); simulations have [`plain`] folders.
+//!
+//! A copy is named by its folder, where its file system is mounted. Every call blocks.
+
+pub mod plain;
+
+use std::io;
+use std::path::Path;
+
+use super::claims::Claim;
+
+/// Below this part of free space, snapshots make room for the writer.
+const TIGHT_PERCENT: u64 = 10;
+
+/// How a copy is stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Form {
+    /// 0: it is a folder.
+    pub size_bytes: u64,
+    /// If it has to be made. One that is there stays what it is.
+    pub btrfs: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Ext4,
+    Btrfs,
+}
+
+/// Of a file system, as its programs see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Space {
+    pub size_bytes: u64,
+    pub free_bytes: u64,
+}
+
+impl Space {
+    pub fn is_tight(self) -> bool {
+        self.free_bytes < self.size_bytes / 100 * TIGHT_PERCENT
+    }
+}
+
+pub trait FileSystems: Send + Sync {
+    /// None: the copy has no image.
+    fn kind(&self, copy: &Path) -> io::Result<Option<Kind>>;
+    /// Makes the file system unless it is there, as large as it can be, and mounts it.
+    fn mount(&self, claim: &Claim, form: Form) -> io::Result<Kind>;
+    /// Fails while it is in use. One that is not mounted is fine.
+    fn unmount(&self, copy: &Path) -> io::Result<()>;
+    /// Lets go of it and removes its image, so that its folder can be removed.
+    fn close(&self, copy: &Path) -> io::Result<()>;
+    /// A container that has it mounted keeps it from its new size.
+    fn waits_for_room(&self, copy: &Path) -> bool;
+    fn space(&self, copy: &Path) -> io::Result<Space>;
+    /// All that was written to it is on the disk when this returns.
+    fn sync(&self, copy: &Path) -> io::Result<()>;
+
+    /// An empty subvolume. This and all below are for btrfs.
+    fn create(&self, subvolume: &Path) -> io::Result<()>;
+    /// Whole or not at all, and durable. Fails if `to` is there.
+    fn snapshot(&self, from: &Path, to: &Path, writable: bool) -> io::Result<()>;
+    /// One that is not there is fine.
+    fn delete(&self, subvolume: &Path) -> io::Result<()>;
+    /// Waits until the room of deleted subvolumes is free.
+    fn reclaim(&self, copy: &Path) -> io::Result<()>;
+    fn is_read_only(&self, subvolume: &Path) -> io::Result<bool>;
+    /// A few bytes that tasks do not see, and that go with the subvolume into snapshots and to other nodes.
+    fn note(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>>;
+    fn set_note(&self, subvolume: &Path, note: &[u8]) -> io::Result<()>;
+}
