@@ -334,8 +334,8 @@ calls! {
     Write update_ingress_settings: UpdateIngressSettingsRequest -> pb::UpdateIngressSettingsResponse;
     Write set_hook: SetHookRequest -> pb::SetHookResponse;
     Read list_volumes: ListVolumesRequest -> pb::ListVolumesResponse;
-    Write create_volume: CreateVolumeRequest -> pb::CreateVolumeResponse;
-    Write update_volume: UpdateVolumeRequest -> pb::UpdateVolumeResponse;
+    Write create_volume: CreateVolumeRequest -> pb::CreateVolumeResponse, unless older: older::in_create_volume;
+    Write update_volume: UpdateVolumeRequest -> pb::UpdateVolumeResponse, unless older: older::in_update_volume;
     Write remove_volume: RemoveVolumeRequest -> pb::RemoveVolumeResponse;
     Write move_volume: MoveVolumeRequest -> pb::MoveVolumeResponse;
     Write reset_volume: ResetVolumeRequest -> pb::ResetVolumeResponse;

@@ -1,6 +1,7 @@
 //! Objects as `--output json` shows them. Names and types here are promised to scripts: fields may be added, never
 //! renamed, removed or retyped. Absent texts are empty, absent numbers null.
 
+mod data;
 mod history;
 mod node;
 mod policy;
@@ -8,6 +9,7 @@ mod route;
 mod service;
 mod task;
 
+pub use self::data::DataView;
 pub use self::history::{EventView, ExplainView, RevisionView, RolloutView, RunView, SlotView};
 pub use self::node::{ClusterView, GenericView, ManagerView, NodeView};
 pub use self::policy::{

@@ -1,12 +1,12 @@
 //! Lists that managers return page by page.
 
 use cluster_pb::control::v1::{
-    ListNodesRequest, ListQueuedChangesRequest, ListRoutesRequest, ListRoutesResponse,
-    ListServicesRequest, ListTasksRequest, QueuedChange,
+    GetDataSettingsRequest, ListNodesRequest, ListQueuedChangesRequest, ListRoutesRequest,
+    ListRoutesResponse, ListServicesRequest, ListTasksRequest, QueuedChange,
 };
 use cluster_pb::types::v1::{Node, Service, Task};
 use cluster_wire::Code;
-use cluster_wire::releases::{KNOWS_ROUTES, QUEUES_CHANGES};
+use cluster_wire::releases::{KNOWS_ROUTES, PROTECTS_VOLUMES, QUEUES_CHANGES};
 
 use super::Client;
 use crate::error::Error;
@@ -44,6 +44,22 @@ impl Client {
     /// False if the manager in use has responded as one of a release without routes.
     pub fn knows_routes(&self) -> bool {
         self.understands.is_none_or(|level| level >= KNOWS_ROUTES)
+    }
+
+    /// False if the manager in use has responded as one of a release without second copies, snapshots and backups.
+    pub fn protects_volumes(&self) -> bool {
+        self.understands.is_none_or(|level| level >= PROTECTS_VOLUMES)
+    }
+
+    /// For commands that would otherwise ask a user to agree to what such managers cannot do.
+    pub async fn refuse_unless_protects_volumes(&mut self) -> Result<(), Error> {
+        self.get_data_settings(GetDataSettingsRequest { stale: true }).await.map(drop).map_err(|error| {
+            let message = "the managers are of an earlier release, which has no second copies, snapshots or backups";
+            match error.code {
+                Some(Code::OlderManager) => Error { message: message.to_owned(), ..error },
+                _ => error,
+            }
+        })
     }
 
     /// All routes of a service, as one page. An empty name stands for all services.

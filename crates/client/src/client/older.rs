@@ -6,7 +6,9 @@ use std::mem::take;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as types;
-use cluster_wire::releases::{KNOWS_ROUTES, QUEUES_CHANGES, REPLACES_SERVICES, UNDERSTANDS};
+use cluster_wire::releases::{
+    KNOWS_ROUTES, PROTECTS_VOLUMES, QUEUES_CHANGES, REPLACES_SERVICES, UNDERSTANDS,
+};
 use cluster_wire::{Code, Failure};
 
 /// The release that brought all of the fields of specs below; see [`cluster_wire::releases`].
@@ -54,6 +56,22 @@ pub fn in_logs(request: &pb::LogsRequest) -> Newer {
     Newer(field.into_iter().collect())
 }
 
+pub fn in_create_volume(request: &pb::CreateVolumeRequest) -> Newer {
+    let pb::CreateVolumeRequest { name: _, spec, from_node: _, from_path: _, live } = request;
+    let live = live.then(|| (PROTECTS_VOLUMES, "live".to_owned()));
+    Newer(protected("spec", spec.as_ref()).into_iter().chain(live).collect())
+}
+
+pub fn in_update_volume(request: &pb::UpdateVolumeRequest) -> Newer {
+    Newer(protected("spec", request.spec.as_ref()).into_iter().collect())
+}
+
+/// Every field is named, so that nobody forgets the next one.
+fn protected(name: &str, spec: Option<&types::VolumeSpec>) -> Option<(u32, String)> {
+    let types::VolumeSpec { labels: _, per: _, options: _, size_bytes: _, protection } = spec?;
+    protection.as_ref().map(|_| (PROTECTS_VOLUMES, format!("{name}.protection")))
+}
+
 fn routed(routing: Option<&types::Routing>) -> Option<(u32, String)> {
     routing.map(|_| (KNOWS_ROUTES, "routes".to_owned()))
 }
@@ -76,17 +94,21 @@ pub fn in_forecast(request: &pb::ForecastRequest) -> Newer {
 fn of_service(spec: Option<&types::ServiceSpec>) -> Newer {
     let Some(spec) = spec else { return Newer::default() };
     let mut fields = Vec::new();
+    let mut later = Vec::new();
     let mut has_newest_option = false;
     ports("ports", &spec.ports, &mut fields);
     if let Some(task) = &spec.task {
         ports("host_ports", &task.host_ports, &mut fields);
         if let Some(container) = &task.container {
             mounts(&container.mounts, &mut fields);
+            later.extend(container.mounts.iter().enumerate().filter_map(|(place, mount)| {
+                protected(&format!("mounts[{place}].volume"), mount.volume.as_ref())
+            }));
             has_newest_option = container.options.iter().any(|of| options(of, &mut fields));
         }
     }
-    let newest = has_newest_option.then(|| (UNDERSTANDS, "options".to_owned()));
-    Newer(fields.into_iter().map(|field| (SECOND_RELEASE, field)).chain(newest).collect())
+    later.extend(has_newest_option.then(|| (UNDERSTANDS, "options".to_owned())));
+    Newer(fields.into_iter().map(|field| (SECOND_RELEASE, field)).chain(later).collect())
 }
 
 fn ports(name: &str, ports: &[types::PortSpec], fields: &mut Vec<String>) {
@@ -196,6 +218,32 @@ mod tests {
         in_update(&update).check(KNOWS_ROUTES).unwrap();
         let logs = pb::LogsRequest { route: "a.test".into(), ..Default::default() };
         in_logs(&logs).check(QUEUES_CHANGES).unwrap_err();
+    }
+
+    #[test]
+    fn protection_and_live_imports_need_managers_that_know_them() {
+        let plain = types::VolumeSpec { size_bytes: 1 << 30, ..Default::default() };
+        let protected = types::VolumeSpec { protection: Some(Default::default()), ..plain.clone() };
+        let all = |volume: &types::VolumeSpec| {
+            let spec = Some(volume.clone());
+            let mounts = vec![types::Mount { volume: spec.clone(), ..Default::default() }];
+            let container = Some(types::ContainerSpec { mounts, ..Default::default() });
+            let task = Some(types::TaskSpec { container, ..Default::default() });
+            [
+                in_create_volume(&pb::CreateVolumeRequest {
+                    spec: spec.clone(),
+                    ..Default::default()
+                }),
+                in_update_volume(&pb::UpdateVolumeRequest { spec, ..Default::default() }),
+                of_service(Some(&types::ServiceSpec { task, ..Default::default() })),
+            ]
+        };
+        all(&plain).iter().for_each(|newer| newer.check(SECOND_RELEASE).unwrap());
+        let live = in_create_volume(&pb::CreateVolumeRequest { live: true, ..Default::default() });
+        for newer in all(&protected).into_iter().chain([live]) {
+            assert_eq!(newer.check(KNOWS_ROUTES).unwrap_err().code, Code::OlderManager);
+            newer.check(PROTECTS_VOLUMES).unwrap();
+        }
     }
 
     #[test]

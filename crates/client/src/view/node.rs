@@ -7,7 +7,7 @@ use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 use serde::Serialize;
 
-use super::IngressView;
+use super::{DataView, IngressView};
 
 use super::service::ResourcesView;
 
@@ -136,6 +136,8 @@ pub struct ClusterView {
     pub snapshot_keep: u32,
     /// The settings for all routes.
     pub ingress: IngressView,
+    /// The settings for all volumes.
+    pub data: DataView,
     pub warnings: Vec<String>,
 }
 
@@ -206,6 +208,7 @@ impl From<control::GetClusterResponse> for ClusterView {
             replace_dead_managers_after_ms: cluster.replace_dead_managers_after_ms,
             snapshot_every_ms: cluster.snapshot_every_ms,
             ingress: IngressView::default(),
+            data: DataView::default(),
             snapshot_keep: cluster.snapshot_keep,
             warnings: cluster.warnings,
         }
