@@ -27,7 +27,7 @@ mod shared;
 mod templates;
 mod traefik;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use cluster_model::secrets::FileKind;
@@ -38,6 +38,7 @@ use self::objects::Objects;
 use self::part::{Part, unknown};
 pub use self::routes::{Share, excludes, is_web_port, problem as routing_problem};
 pub use self::traefik::rule as traefik_rule;
+use crate::values::protection::ProtectionChange;
 use crate::{Node, Problem, SourcePlace};
 
 /// The label that says which stack an object belongs to, as Docker has it.
@@ -56,6 +57,8 @@ pub struct Stack {
     pub networks: Vec<CreateNetworkRequest>,
     pub files: Vec<StoredFile>,
     pub externals: Vec<External>,
+    /// The keys of `driver_opts` that protect volumes, by the volumes' names. Mounts have them for new volumes.
+    pub protection: BTreeMap<String, ProtectionChange>,
     /// Names of services that the file has, and that their profiles leave out.
     pub left_out: Vec<String>,
     /// Keys of the file's own Traefiks, whose place routes take.
@@ -298,6 +301,7 @@ fn read_without(
     let is_out = |key: &&str| !is_replaced(key) && chosen.iter().all(|(chosen, _)| chosen != key);
     let keys = services.services()?.into_iter().map(|(key, _)| key);
     let left_out = keys.filter(is_out).map(|key| objects.own_name(key)).collect();
+    let protection = std::mem::take(&mut objects.protection);
     let (networks, mut files, externals) = objects.used(&mut notices)?;
     templates::name_files(&mut files, &members)?;
     let services = order::by_dependency(members)?;
@@ -307,6 +311,7 @@ fn read_without(
         networks,
         files,
         externals,
+        protection,
         left_out,
         replaced: replaced.to_vec(),
         notices,

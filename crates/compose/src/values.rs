@@ -12,6 +12,7 @@ pub mod mount;
 pub mod placement;
 pub mod port;
 pub mod probe;
+pub mod protection;
 pub mod route;
 pub mod schedule;
 pub mod secrets;

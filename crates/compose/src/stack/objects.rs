@@ -1,21 +1,19 @@
 //! What services share: networks, volumes, secrets and configs. Only objects that a service uses are created.
 
 mod networks;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use cluster_model::secrets::FileKind;
-use cluster_model::validate::{self, VOLUME_SIZE_MIN};
 use cluster_pb::control::v1::CreateNetworkRequest;
-use cluster_pb::types::v1 as pb;
-use cluster_wire::spec::volume_spec_from_pb;
 
 use super::beside::{self, Beside, Sent};
 use super::folders::{DataFolder, Folders};
 use super::part::{Part, unknown};
 use super::{External, ExternalKind, LABEL, Notice, StoredFile, Surroundings};
-use crate::values::amount::bytes;
+use crate::values::protection::ProtectionChange;
 use crate::{Node, Problem};
 
 /// The longest name that the cluster takes.
@@ -31,6 +29,8 @@ pub struct Objects<'a> {
     sent: BTreeMap<(FileKind, String), String>,
     missing: Vec<Problem>,
     folders: Folders,
+    /// What `driver_opts` say of it, by the volumes' names.
+    pub protection: BTreeMap<String, ProtectionChange>,
 }
 
 /// Everything that services use.
@@ -47,6 +47,7 @@ impl<'a> Objects<'a> {
             sent: BTreeMap::new(),
             missing: Vec::new(),
             folders: Folders::default(),
+            protection: BTreeMap::new(),
         };
         if let Some(services) = whole.get("services") {
             objects.folders = Folders::of(&services, &objects);
@@ -172,74 +173,6 @@ impl<'a> Objects<'a> {
             let place = user.node.place.clone();
             self.externals.push(External { kind, name: name.to_owned(), place });
         }
-    }
-
-    /// The name of a volume, and the spec to create it with if it does not exist.
-    pub fn volume(
-        &mut self,
-        key: &str,
-        user: &Part<'_>,
-        notices: &mut Vec<Notice>,
-    ) -> Result<(String, Option<pb::VolumeSpec>), Problem> {
-        let declared = self.needed("volumes", key, user)?;
-        let (name, is_external) = self.name_of(key, &declared)?;
-        if is_external {
-            self.external(ExternalKind::Volume, &name, &declared);
-            return Ok((name, None));
-        }
-        let mut spec = self.own_volume();
-        for (key, part) in declared.entries()? {
-            match key {
-                "name" | "external" => {}
-                "driver" if ["", "local"].contains(&part.text()?) => {}
-                "driver" => {
-                    return Err(part.refuse(format!(
-                        "`{}` is a plugin of Docker; without `driver` the cluster keeps the volume, and \
-                         `driver: local` mounts NFS and others by its `driver_opts`",
-                        part.text()?
-                    )));
-                }
-                "driver_opts" => {
-                    for (key, part) in part.entries()? {
-                        let value = part.text()?;
-                        match (key, bytes(value)) {
-                            ("size", Ok(size)) if size >= VOLUME_SIZE_MIN => spec.size_bytes = size,
-                            // Plugins of Docker count in gigabytes.
-                            ("size", _) => {
-                                notices.push(part.notice(
-                                    "not honoured: write the size with its unit, such as 10G",
-                                ))
-                            }
-                            _ => drop(spec.options.insert(key.to_owned(), value.to_owned())),
-                        }
-                    }
-                }
-                "labels" => {
-                    let labels = part.pairs()?.into_iter();
-                    spec.labels.extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
-                }
-                _ => {
-                    let keys = ["name", "external", "driver", "driver_opts", "labels"];
-                    return Err(unknown(&part, &keys));
-                }
-            }
-        }
-        let is_bound = spec.options.get("o").is_some_and(|options| options.contains("bind"));
-        let device = spec.options.get("device").filter(|path| is_bound && !path.starts_with('/'));
-        if let Some(path) = device {
-            return Err(declared.refuse(format!(
-                "`{path}` is a folder beside this file, which nodes do not have; mount it at the service, as ./data:/data"
-            )));
-        }
-        let checked = volume_spec_from_pb(spec.clone()).map_err(|error| error.to_string());
-        let checked = checked
-            .and_then(|spec| validate::volume(&name, &spec).map_err(|invalid| invalid.to_string()));
-        checked.map_err(|problem| declared.refuse(problem))?;
-        Ok((name, Some(spec)))
-    }
-
-    pub fn own_volume(&self) -> pb::VolumeSpec {
-        pb::VolumeSpec { labels: [self.label()].into(), ..Default::default() }
     }
 
     /// The name of a secret or config of the file.

@@ -1,11 +1,12 @@
 //! `--mount type=bind|volume|tmpfs,source=…,target=…[,readonly][,subpath=…][,nocopy][,per=slot|node|all][,size=20G]
-//! [,volume-opt=KEY=VALUE][,tmpfs-size=…]`.
+//! [,volume-opt=KEY=VALUE][,tmpfs-size=…]`, and the keys of [`super::protection`].
 
 use std::collections::BTreeMap;
 
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::{Mount, VolumeSpec};
 
+use super::protection::{KEYS, ProtectionChange};
 use super::{amount, shown};
 
 /// What may have data of its own.
@@ -23,12 +24,24 @@ struct Fields<'a> {
     options: BTreeMap<String, String>,
     subpath: &'a str,
     no_copy: bool,
+    protection: ProtectionChange,
 }
 
 pub fn mount(text: &str) -> Result<Mount, String> {
     let parts = parted(text)?;
-    let Fields { kind, source, target, read_only, size, room, per, options, subpath, no_copy } =
-        fields(&parts)?;
+    let Fields {
+        kind,
+        source,
+        target,
+        read_only,
+        size,
+        room,
+        per,
+        options,
+        subpath,
+        no_copy,
+        protection,
+    } = fields(&parts)?;
     let target = target.filter(|target| !target.is_empty());
     let target = target.ok_or("target= is missing: write where in the container to mount it")?;
     if !target.starts_with('/') {
@@ -81,12 +94,16 @@ pub fn mount(text: &str) -> Result<Mount, String> {
                 "per=, size=, subpath=, nocopy and volume-opt= are for type=volume only".to_owned()
             );
         }
+        Kind::Bind | Kind::Tmpfs if !protection.is_empty() => {
+            return Err("copies, snapshots and backups are for type=volume only".to_owned());
+        }
         _ => {}
     }
     let volume = VolumeSpec {
         size_bytes: room.unwrap_or(0),
         per: per.unwrap_or_default().to_owned(),
         options,
+        protection: protection.of_new_volume(),
         ..VolumeSpec::default()
     };
     let volume = (volume != VolumeSpec::default()).then_some(volume);
@@ -157,11 +174,18 @@ fn fields(parts: &[String]) -> Result<Fields<'_>, String> {
             }
             "volume-opt" => fields.options.extend([option(needed()?)?]),
             "volume-driver" if value == Some("local") => {}
+            key if ProtectionChange::has_key(key) => fields.protection.set(key, value)?,
+            key if fields.protection.backup_keep.is_some() && key.starts_with(char::is_numeric) => {
+                return Err(
+                    "a list needs double quotes around its key: \"backup-keep=7d,4w\"".to_owned()
+                );
+            }
             _ => {
                 return Err(format!(
                     "`{}` is unknown; use type=, source=, target=, readonly, subpath=, nocopy, per=, size=, volume-opt=, \
-                     tmpfs-size=",
-                    shown(key)
+                     tmpfs-size=, {}=",
+                    shown(key),
+                    KEYS.join("=, ")
                 ));
             }
         }
@@ -169,7 +193,7 @@ fn fields(parts: &[String]) -> Result<Fields<'_>, String> {
     Ok(fields)
 }
 
-fn switch(key: &str, value: Option<&str>) -> Result<bool, String> {
+pub(super) fn switch(key: &str, value: Option<&str>) -> Result<bool, String> {
     match value.unwrap_or("true").trim().to_ascii_lowercase().as_str() {
         "true" | "1" => Ok(true),
         "false" | "0" => Ok(false),
@@ -206,6 +230,17 @@ mod tests {
         mount("src=db,dst=/data,per=task").unwrap_err();
         mount("type=bind,src=/x,dst=/data,per=all").unwrap_err();
         mount("src=db,dst=/data,\"volume-opt=o=a").unwrap_err();
+    }
+
+    #[test]
+    fn a_mount_may_protect_its_volume() {
+        let line = "src=db,dst=/data,copies=2,max-loss=10s,\"backup-keep=7d,4w\",backup-stop,backup-command=dump -a=1";
+        let set = mount(line).unwrap().volume.unwrap().protection.unwrap();
+        assert_eq!((set.copies, set.max_loss_ms, set.backup_stop), (2, 10_000, true));
+        assert_eq!((set.backup_keep.as_str(), set.backup_command.as_str()), ("7d,4w", "dump -a=1"));
+        assert_eq!(mount("src=db,dst=/data,size=1G").unwrap().volume.unwrap().protection, None);
+        assert!(mount("src=db,dst=/d,backup-keep=7d,4w").unwrap_err().contains("double quotes"));
+        assert!(mount("type=tmpfs,dst=/d,copies=2").unwrap_err().contains("type=volume only"));
     }
 
     #[test]
