@@ -55,14 +55,21 @@ const COMMANDS: &[(&str, &str, Words)] = &[
     ("service inspect", "text", Words::Chosen),
     ("service ls", "", Words::Chosen),
     ("service ps", "text", Words::Chosen),
+    ("service rollback", "--with-data --yes --detach text", Words::Chosen),
     ("stack deploy", "--dry-run -c COMPOSE text", Words::Chosen),
     ("stack diff", "-c COMPOSE text", Words::Found),
     ("stack inspect", "text", Words::Chosen),
     ("stack ls", "", Words::Chosen),
     ("stack ps", "text", Words::Chosen),
     ("stack services", "text", Words::Chosen),
+    ("volume backup", "--detach text", Words::Chosen),
+    ("volume backups", "text", Words::Chosen),
+    ("volume finish", "--detach text", Words::Chosen),
     ("volume inspect", "text", Words::Chosen),
     ("volume ls", "", Words::Chosen),
+    ("volume restore", "--yes --detach text", Words::Chosen),
+    ("volume takeover", "--yes --detach text", Words::Chosen),
+    ("volume verify", "--detach text", Words::Chosen),
 ];
 
 /// They print what others do: `snapshot inspect`, and `service create`.

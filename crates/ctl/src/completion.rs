@@ -10,6 +10,7 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::CompleteEnv;
 use cluster_client::contexts::{Selection, Store};
 use cluster_client::{Client, Error};
+use cluster_pb::control::v1::ListVolumesRequest;
 
 use crate::cli::Cli;
 use crate::commands::completions::VARIABLE;
@@ -30,6 +31,8 @@ enum Kind {
     Stack,
     /// Of a route.
     Host,
+    /// Of a volume.
+    Part,
     Context,
 }
 
@@ -56,6 +59,7 @@ fn kind(noun: &str, arg: &Arg) -> Option<Kind> {
         }
         ("node" | "nodes", _) => Some(Kind::Node),
         ("host", Some("HOST")) if arg.is_positional() => Some(Kind::Host),
+        (_, Some("VOLUME[/PART]")) => Some(Kind::Part),
         ("stack" | "stacks", _) => Some(Kind::Stack),
         ("context" | "contexts", _) => Some(Kind::Context),
         ("name", _) if arg.is_positional() && ["use", "show"].contains(&noun) => {
@@ -69,7 +73,7 @@ fn kind(noun: &str, arg: &Arg) -> Option<Kind> {
 fn names(kind: Kind) -> Vec<CompletionCandidate> {
     let names = match kind {
         Kind::Context => Store::of_user().and_then(|store| store.names()),
-        Kind::Service | Kind::Scale | Kind::Node | Kind::Stack | Kind::Host => {
+        Kind::Service | Kind::Scale | Kind::Node | Kind::Stack | Kind::Host | Kind::Part => {
             wait(of_cluster(kind))
         }
     };
@@ -94,6 +98,14 @@ async fn of_cluster(kind: Kind) -> Result<Vec<String>, Error> {
                 let routes = client.all_routes("", true).await?.routes;
                 let hosts = routes.into_iter().filter_map(|status| Some(status.route?.host));
                 hosts.collect::<BTreeSet<_>>().into_iter().collect()
+            }
+            Kind::Part => {
+                let request = ListVolumesRequest { stale: true, measured: false };
+                let volumes = client.list_volumes(request).await?.volumes;
+                let parts = volumes.iter().flat_map(|volume| {
+                    volume.parts.iter().map(|part| format!("{}/{}", volume.name, part.name))
+                });
+                parts.collect()
             }
             _ => {
                 let services = client.all_services(true).await?;
@@ -156,6 +168,9 @@ mod tests {
             ("context use", Kind::Context),
             ("context rm", Kind::Context),
             ("stack rm", Kind::Stack),
+            ("volume backup", Kind::Part),
+            ("volume restore", Kind::Part),
+            ("volume restore", Kind::Node),
         ] {
             assert!(found.contains(&(verb.to_owned(), kind)), "{verb}: {found:?}");
         }

@@ -3,11 +3,11 @@
 
 use cluster_compose::values::{
     amount, constraint, container, duration, environment, label, moment, mount, placement, port,
-    probe, route, schedule, template, words,
+    probe, protection, route, schedule, template, words,
 };
 
 use crate::cli::Cli;
-use crate::{filter, output};
+use crate::{filter, local_time, output};
 
 /// Longest complaint about one value. Users' text in it is cut.
 const COMPLAINT_MAX: usize = 600;
@@ -48,6 +48,7 @@ pub const PARSERS: &[(&str, Parser)] = parsers![
     duration::span_from_zero,
     filter::filter,
     label::label,
+    local_time::time,
     moment::since,
     mount::mount,
     output::shape,
@@ -62,6 +63,10 @@ pub const PARSERS: &[(&str, Parser)] = parsers![
     probe::http,
     probe::retries,
     probe::tcp,
+    protection::backup_keep,
+    protection::copies,
+    protection::max_loss,
+    protection::snapshots,
     route::host,
     route::range,
     route::route,

@@ -10,6 +10,7 @@
 mod cli;
 mod commands;
 pub mod completion;
+mod consent;
 mod docker_config;
 mod docker_words;
 mod filter;
@@ -17,6 +18,7 @@ mod flags;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod invocation;
+mod local_time;
 mod machines;
 mod output;
 mod progress;

@@ -91,6 +91,8 @@ pub struct Printer {
     err: Stream,
     /// Lines of the live picture now on the terminal.
     drawn: usize,
+    /// Reads a line that a person types; none: nobody is there.
+    keyboard: Option<Box<dyn FnMut() -> String>>,
 }
 
 impl Printer {
@@ -114,6 +116,10 @@ impl Printer {
                 window: Box::new(|| window_of(io::stderr())),
             },
             drawn: 0,
+            keyboard: (err_is_terminal && io::stdin().is_terminal()).then(|| {
+                Box::new(|| io::stdin().lines().next().and_then(Result::ok).unwrap_or_default())
+                    as _
+            }),
         }
     }
 
@@ -121,7 +127,13 @@ impl Printer {
     #[cfg(test)]
     pub fn to(out: Box<dyn Write>, err: Box<dyn Write>, terminal: bool) -> Self {
         let stream = |to| Stream { to, terminal, color: terminal, window: Box::new(|| None) };
-        Self { out: stream(out), err: stream(err), drawn: 0 }
+        Self { out: stream(out), err: stream(err), drawn: 0, keyboard: None }
+    }
+
+    /// As if a person typed this at each question.
+    #[cfg(test)]
+    pub fn answering(self, line: &'static str) -> Self {
+        Self { keyboard: Some(Box::new(|| line.to_owned())), ..self }
     }
 
     /// As if both streams went to a window of so many columns and rows.
@@ -179,6 +191,13 @@ impl Printer {
     pub fn say(&mut self, line: &str) {
         self.drawn = 0;
         let _ = writeln!(self.err.to, "{line}");
+    }
+
+    /// A person's answer; none if there is nobody to ask.
+    pub fn ask(&mut self, question: &str) -> Option<String> {
+        let keyboard = self.keyboard.as_mut()?;
+        let _ = write!(self.err.to, "{question}").and_then(|()| self.err.to.flush());
+        Some(keyboard())
     }
 
     /// Lines that the live picture may have; the cursor needs one below it.

@@ -17,16 +17,23 @@ pub fn ago(then_ms: u64, now_ms: u64) -> String {
     if then_ms == 0 {
         return "never".to_owned();
     }
-    let seconds = now_ms.saturating_sub(then_ms) / 1000;
+    match now_ms.saturating_sub(then_ms) {
+        0..1000 => "just now".to_owned(),
+        ms => format!("{} ago", age(ms)),
+    }
+}
+
+/// `5 seconds`: the largest whole unit.
+pub fn age(ms: u64) -> String {
+    let seconds = ms / 1000;
     let (count, unit) = match seconds {
-        0 => return "just now".to_owned(),
-        1..60 => (seconds, "second"),
+        0..60 => (seconds, "second"),
         60..3600 => (seconds / 60, "minute"),
         3600..86_400 => (seconds / 3600, "hour"),
         _ => (seconds / 86_400, "day"),
     };
     let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {unit}{plural} ago")
+    format!("{count} {unit}{plural}")
 }
 
 /// `in 16s`, of a moment to come.

@@ -1,6 +1,7 @@
-//! `cluster init|info|snapshot|token|update|ca|autolock|unlock-key`
+//! `cluster init|info|snapshot|token|update|ca|autolock|unlock-key|backup-key`
 
 mod autolock;
+mod backup_key;
 mod ca;
 mod info;
 mod init;
@@ -43,6 +44,11 @@ pub enum Verb {
     Autolock(autolock::Args),
     /// Print the key that a locked manager needs to start
     UnlockKey(unlock_key::Args),
+    /// Print the key that encrypts backups; keep it outside the cluster
+    ///
+    /// It is the password of all restic repositories at the target of `cluster update --backup-to`. Without it, no
+    /// backup can be read once the managers are lost.
+    BackupKey,
 }
 
 pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
@@ -55,5 +61,6 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
         Verb::Ca(verb) => ca::run(verb, invocation).await,
         Verb::Autolock(args) => autolock::run(args, invocation).await,
         Verb::UnlockKey(args) => unlock_key::run(args, invocation).await,
+        Verb::BackupKey => backup_key::run(invocation).await,
     }
 }

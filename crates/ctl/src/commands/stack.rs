@@ -10,6 +10,7 @@ mod fixed;
 mod forecast;
 mod outcome;
 mod present;
+pub mod protection;
 pub mod queue;
 mod rm;
 mod routes;

@@ -1,55 +1,59 @@
-//! `volume create|ls|inspect|update|move|reset|rm`: data that outlives the tasks that use it.
+//! `volume create|ls|inspect|update|move|backup|restore|rm` and more: data that outlives the tasks that use it.
 
+mod backups;
 mod create;
 mod growing;
+mod importing;
 mod moving;
+pub mod protection;
+pub mod restore;
 mod show;
+mod takeover;
+pub mod update;
+pub mod view;
+pub mod waiting;
+pub mod warnings;
 
 use clap::Subcommand;
 use cluster_client::Error;
-use cluster_compose::values::amount::bytes;
-use cluster_compose::values::label::{Label, label};
+use cluster_model::volume::restoring::ASIDE_MS;
 use cluster_pb::control::v1::{
-    ListVolumesRequest, RemoveVolumeRequest, ResetVolumeRequest, UpdateVolumeRequest, Volume,
+    ListVolumesRequest, RemoveVolumeRequest, ResetVolumeRequest, Volume, VolumePart,
 };
-use cluster_pb::types::v1 as types;
 
+use self::backups::Work;
 use crate::invocation::{Invocation, for_each};
+
+const ASIDE_DAYS: u64 = ASIDE_MS / (24 * 60 * 60 * 1000);
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
     /// Create a volume; `--mount source=NAME,target=…` also creates a missing one
     Create(create::Args),
+    /// Copy the rest of a folder that `volume create --from --live` imports
+    Finish(importing::Args),
     /// List volumes, and where their data is
     Ls(show::LsArgs),
     /// Show volumes, their data and the services that use them
     Inspect(show::InspectArgs),
-    /// Change the labels of a volume, or increase its size
-    Update(UpdateArgs),
+    /// Change the labels, copies, snapshots or backups of a volume, or increase its size
+    Update(update::Args),
     /// Move data to another node
     Move(moving::Args),
+    /// Back up a part now
+    Backup(backups::Args),
+    /// List the backups of a part
+    Backups(backups::ListArgs),
+    /// Try the newest backup of a part: restore it into a scratch folder
+    Verify(backups::Args),
+    /// Bring back earlier data: a backup, a snapshot, or what was set aside
+    Restore(restore::Args),
+    /// Go on with the second copy of a part whose home is down
+    Takeover(takeover::Args),
     /// Discard data: the next task starts with an empty part
     Reset(ResetArgs),
     /// Remove volumes that no service uses, with their data
     Rm(RmArgs),
-}
-
-#[derive(Debug, clap::Args)]
-pub struct UpdateArgs {
-    #[arg(value_name = "VOLUME")]
-    name: String,
-
-    /// Add a label, or change it
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
-    label_add: Vec<Label>,
-
-    /// New, larger size of each part of a volume that has a size; its tasks keep running
-    #[arg(long, value_name = "SIZE", value_parser = bytes)]
-    size: Option<u64>,
-
-    /// Remove a label
-    #[arg(long, value_name = "KEY")]
-    label_rm: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -70,7 +74,13 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
         Verb::Create(args) => create::run(args, invocation).await,
         Verb::Ls(args) => show::list(args, invocation).await,
         Verb::Inspect(args) => show::inspect(args, invocation).await,
-        Verb::Update(args) => update(args, invocation).await,
+        Verb::Update(args) => update::run(args, invocation).await,
+        Verb::Finish(args) => importing::finish(args, invocation).await,
+        Verb::Backup(args) => backups::run(Work::Backup, args, invocation).await,
+        Verb::Backups(args) => backups::list(args, invocation).await,
+        Verb::Verify(args) => backups::run(Work::Verify, args, invocation).await,
+        Verb::Restore(args) => restore::run(args, invocation).await,
+        Verb::Takeover(args) => takeover::run(args, invocation).await,
         Verb::Move(args) => moving::run(args, invocation).await,
         Verb::Reset(args) => {
             let mut client = invocation.client()?;
@@ -97,25 +107,6 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
     }
 }
 
-async fn update(args: &UpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let found = find(&args.name, false, invocation).await?;
-    let mut spec: types::VolumeSpec = found.spec.unwrap_or_default();
-    for key in &args.label_rm {
-        if spec.labels.remove(key).is_none() {
-            return Err(Error::usage(format!("--label-rm: the volume has no label `{key}`")));
-        }
-    }
-    spec.labels.extend(args.label_add.iter().cloned());
-    spec.size_bytes = args.size.unwrap_or(spec.size_bytes);
-    let request = UpdateVolumeRequest { name: args.name.clone(), spec: Some(spec) };
-    invocation.client()?.update_volume(request).await?;
-    invocation.printer.data(&args.name)?;
-    if args.size.is_some() {
-        growing::report(&args.name, invocation).await?;
-    }
-    Ok(())
-}
-
 async fn all(
     stale: bool,
     measured: bool,
@@ -127,10 +118,39 @@ async fn all(
 
 async fn find(name: &str, stale: bool, invocation: &mut Invocation) -> Result<Volume, Error> {
     let found = all(stale, false, invocation).await?.into_iter().find(|volume| volume.name == name);
-    found.ok_or_else(|| {
-        Error::refused(format!("this cluster has no volume `{name}`"))
-            .hint("`clusterctl volume ls` lists them")
-    })
+    found.ok_or_else(|| unknown(name))
+}
+
+/// With what only its nodes know.
+async fn measured(name: &str, invocation: &mut Invocation) -> Result<Volume, Error> {
+    let found = all(false, true, invocation).await?.into_iter().find(|volume| volume.name == name);
+    found.ok_or_else(|| unknown(name))
+}
+
+fn unknown(name: &str) -> Error {
+    Error::refused(format!("this cluster has no volume `{name}`"))
+        .hint("`clusterctl volume ls` lists them")
+}
+
+/// An empty name stands for the only one.
+fn part_of<'a>(volume: &'a Volume, name: &str) -> Result<&'a VolumePart, Error> {
+    let of = &volume.name;
+    let message = match (name, volume.parts.as_slice()) {
+        ("", [only]) => return Ok(only),
+        (_, []) => format!("no task has used volume `{of}` yet, so it has no data"),
+        ("", [first, ..]) => {
+            format!("volume `{of}` has several parts; name one, such as {of}/{}", first.name)
+        }
+        (_, parts) => match parts.iter().find(|part| part.name == name) {
+            Some(part) => return Ok(part),
+            None => format!("volume `{of}` has no part `{name}`"),
+        },
+    };
+    Err(Error::refused(message).hint("`clusterctl volume ls` lists the parts"))
+}
+
+fn given(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
 }
 
 /// `db/1`: the volume and its part; the part is empty where none is named.

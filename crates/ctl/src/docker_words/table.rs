@@ -39,6 +39,8 @@ const EVENTS: &str = "`clusterctl explain SERVICE` shows what happened to a serv
 const FOLLOW: &str = "`clusterctl service logs --follow SERVICE` shows what tasks write";
 const HEARTBEAT: &str =
     "it is chosen when the cluster begins: `cluster-manager init --heartbeat-period`";
+const CLONES: &str =
+    "`clusterctl volume restore VOLUME --as NEW` makes one from a backup or snapshot";
 const HISTORY: &str = "the last tasks of each slot are kept; there is no setting for it";
 const IMAGES: &str = "`clusterctl image ls` shows digests and sizes";
 const IN_USE: &str = "images that tasks use are not removed by force: remove the service first";
@@ -168,9 +170,23 @@ pub const COMMANDS: &[(&str, Ours)] = &[
     ("top", Says(STATS)),
     ("unpause", Says(START)),
     ("update", Says("`clusterctl service update SERVICE` changes a service")),
+    ("volume clone", Says(CLONES)),
+    (
+        "volume export",
+        Says("`clusterctl volume backup` stores a volume; `clusterctl cp` copies files out"),
+    ),
+    ("volume import", Says("`clusterctl volume create --from NODE:PATH` takes a folder of a node")),
     ("volume list", Is("volume ls")),
     ("volume prune", Says(VOLUMES)),
     ("volume remove", Is("volume rm")),
+    (
+        "volume rollback",
+        Says("`clusterctl service rollback --with-data`, or `clusterctl volume restore`"),
+    ),
+    (
+        "volume snapshot",
+        Says("`clusterctl volume update --snapshots 3` keeps one from before each update"),
+    ),
     ("wait", Says("`clusterctl service create --mode replicated-job` waits until its tasks end")),
 ];
 

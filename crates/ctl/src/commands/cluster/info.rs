@@ -1,15 +1,22 @@
 //! `cluster info`
 
-use cluster_client::Error;
-use cluster_client::view::{ClusterView, IngressView};
-use cluster_pb::control::v1::{GetClusterRequest, GetIngressSettingsRequest};
+use cluster_client::view::{ClusterView, DataView, IngressView};
+use cluster_client::{Client, Error};
+use cluster_input::quote::one_line;
+use cluster_pb::control::v1::{
+    GetClusterRequest, GetDataSettingsRequest, GetIngressSettingsRequest, ListVolumesRequest,
+};
 use cluster_wire::Code;
 
 use crate::commands::manager::heard;
+use crate::commands::volume::warnings::warnings;
 use crate::invocation::Invocation;
 use crate::output::{Focus, Format, Show, Table, pairs};
 use crate::template::docker;
-use crate::text::{moment, span};
+use crate::text::{ago, moment, span};
+
+/// The leader stores the state every hour.
+const STATE_OVERDUE_MS: u64 = 2 * 60 * 60 * 1000;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -34,6 +41,12 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             settings => view.ingress = settings?.into(),
         }
     }
+    if client.protects_volumes() {
+        match add_data(&mut view, args.show.stale, &mut client).await {
+            Err(error) if error.code == Some(Code::OlderManager) => {}
+            added => added?,
+        }
+    }
     if let Some(shape) = args.focus.shape() {
         return invocation.printer.focus(&docker::info(&view), shape);
     }
@@ -56,7 +69,8 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         ("term, index", format!("{}, {}", view.term, view.index)),
         ("state hash", state_hash(&view)),
     ];
-    let text = pairs(&[&rows[..], &ingress(&view.ingress)].concat());
+    let data = data(&view.data, invocation.clock.now_ms());
+    let text = pairs(&[&rows[..], &data, &ingress(&view.ingress)].concat());
     let mut table = Table::new(["MANAGER", "ID", "ADDRESS", "STATUS", "HEARD", "HOLDS"]);
     for manager in view.managers {
         let answering = if manager.answering { " (answering)" } else { "" };
@@ -73,9 +87,49 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     invocation.printer.raw(format!("{text}\n{table}").as_bytes())?;
     for warning in &view.warnings {
-        invocation.printer.say(&format!("warning: {warning}"));
+        invocation.printer.say(&format!("warning: {}", one_line(warning)));
     }
     Ok(())
+}
+
+/// The settings for volumes, and warnings about data that is less safe than they ask for.
+async fn add_data(view: &mut ClusterView, stale: bool, client: &mut Client) -> Result<(), Error> {
+    view.data = client.get_data_settings(GetDataSettingsRequest { stale }).await?.into();
+    let volumes = client.list_volumes(ListVolumesRequest { stale, measured: false }).await?.volumes;
+    let (data, now_ms) = (&view.data, client.clock().now_ms());
+    let mut protections = volumes.iter().filter_map(|it| it.spec.as_ref()?.protection.as_ref());
+    if data.backup_to.is_empty() {
+        if protections.any(|protection| protection.backup_every_ms > 0) {
+            let line = "volumes ask for backups, but there is no target: `clusterctl cluster update --backup-to`";
+            view.warnings.push(line.to_owned());
+        }
+    } else if !data.state_backup_error.is_empty() {
+        let why = &data.state_backup_error;
+        view.warnings.push(format!("the last backup of the cluster's state failed: {why}"));
+    } else if let Some(at_ms) =
+        data.state_backup_at_ms.filter(|at_ms| now_ms.saturating_sub(*at_ms) > STATE_OVERDUE_MS)
+    {
+        let last = ago(at_ms, now_ms);
+        view.warnings.push(format!(
+            "the backup of the cluster's state is overdue: the last one is from {last}"
+        ));
+    }
+    view.warnings.extend(warnings(volumes, now_ms));
+    Ok(())
+}
+
+/// As with routes, defaults are not shown.
+fn data(view: &DataView, now_ms: u64) -> Vec<(&'static str, String)> {
+    let mut rows = Vec::new();
+    if !view.backup_to.is_empty() {
+        rows.push(("backups to", view.backup_to.clone()));
+        rows.push(("backup secret", view.backup_credentials.clone()));
+        rows.push(("state backup", ago(view.state_backup_at_ms.unwrap_or(0), now_ms)));
+    }
+    if view.volume_copies > 1 {
+        rows.push(("new volumes", format!("{} copies", view.volume_copies)));
+    }
+    rows
 }
 
 /// What has its default is empty, and not shown.

@@ -1,5 +1,6 @@
 //! `cluster update --strategy spread|bin-pack --cert-validity 24h …`
 
+mod data;
 mod ingress;
 
 use std::time::Duration;
@@ -9,6 +10,7 @@ use cluster_client::Error;
 use cluster_compose::values::duration::{duration, or_off};
 use cluster_pb::control::v1::{GetClusterRequest, UpdateClusterRequest, UpdateSecurityRequest};
 
+use self::data::Data;
 use self::ingress::Ingress;
 use crate::commands::service::Strategy;
 use crate::commands::service::registry::warn;
@@ -48,6 +50,9 @@ pub struct Args {
 
     #[command(flatten)]
     ingress: Ingress,
+
+    #[command(flatten)]
+    data: Data,
 }
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
@@ -61,12 +66,20 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     };
     let secures = args.cert_validity.is_some() || args.rotate_data_keys;
     let of_routes = args.ingress.request()?;
-    if asked == UpdateClusterRequest::default() && !secures && of_routes.is_none() {
+    let of_data = args.data.request();
+    if asked == UpdateClusterRequest::default()
+        && !secures
+        && of_routes.is_none()
+        && of_data.is_none()
+    {
         let error = Error::usage("no setting is given");
         return Err(error.hint("`clusterctl cluster update --help` lists them"));
     }
     let mut client = invocation.client()?;
     let cluster = client.get_cluster(GetClusterRequest::default()).await?;
+    if let Some(request) = of_data {
+        data::update(request, &mut client, &mut invocation.printer).await?;
+    }
     if secures {
         let request = UpdateSecurityRequest {
             cert_validity_s: args.cert_validity.map(|validity| validity.as_secs()),

@@ -75,7 +75,8 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
 
-    /// type=bind|volume|tmpfs,source=…,target=…[,readonly][,subpath=…][,nocopy][,per=slot|node|all][,size=20G][,volume-opt=KEY=VALUE][,tmpfs-size=…]
+    /// type=bind|volume|tmpfs,source=…,target=…[,readonly][,subpath=…][,nocopy][,per=slot|node|all][,size=20G][,volume-opt=KEY=VALUE][,tmpfs-size=…].
+    /// A new volume also takes copies=2, snapshots=3, backup-every=6h and the other such flags of `volume create`
     #[arg(long, value_name = "MOUNT", value_parser = mount)]
     mount: Vec<pb::Mount>,
 

@@ -6,6 +6,7 @@ use cluster_wire::Code;
 use serde::Serialize;
 
 use super::routing::RoutingChange;
+use crate::commands::stack::protection::VolumeChange;
 use crate::invocation::Invocation;
 use crate::output::{Format, Table};
 
@@ -32,6 +33,7 @@ pub struct Plan {
     pub known: Vec<control::forecast_request::Change>,
     /// What they do to routes, which no step of a task shows.
     pub routes: Vec<RoutingChange>,
+    pub volumes: Vec<VolumeChange>,
 }
 
 #[derive(Serialize)]
@@ -47,6 +49,7 @@ struct ForecastView {
     truncated: bool,
     steps: Vec<StepView>,
     routes: Vec<RoutingChange>,
+    volumes: Vec<VolumeChange>,
 }
 
 #[derive(Serialize)]
@@ -89,6 +92,7 @@ impl From<control::ForecastResponse> for ForecastView {
             truncated: answer.truncated,
             steps: answer.steps.into_iter().chain(answer.pending).map(StepView::from).collect(),
             routes: Vec::new(),
+            volumes: Vec::new(),
         }
     }
 }
@@ -153,7 +157,7 @@ pub async fn show_all(
     invocation: &mut Invocation,
     client: &mut Client,
     args: &DryRun,
-    Plan { changes, known, routes }: Plan,
+    Plan { changes, known, routes, volumes }: Plan,
 ) -> Result<(), Error> {
     let removes =
         changes.iter().any(|change| matches!(change, control::forecast_request::Change::Remove(_)));
@@ -165,7 +169,7 @@ pub async fn show_all(
         }
         asked => asked?,
     };
-    let view = ForecastView { routes, ..view };
+    let view = ForecastView { routes, volumes, ..view };
     let printer = &mut invocation.printer;
     if args.output == Format::Json {
         return printer.json(&view);
@@ -176,11 +180,18 @@ pub async fn show_all(
         table.row([step.action, step.task, step.node, step.from, step.reason]);
     }
     printer.raw(format!("{table}\n{totals}\n").as_bytes())?;
+    let shown = |text: String| if text.is_empty() { "-".to_owned() } else { text };
     if !view.routes.is_empty() {
         let mut table = Table::new(["SERVICE", "FIELD", "FROM", "TO"]);
-        let shown = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         for RoutingChange { service, field, from, to } in view.routes {
             table.row([service, field.to_owned(), shown(from), shown(to)]);
+        }
+        printer.raw(format!("\n{table}").as_bytes())?;
+    }
+    if !view.volumes.is_empty() {
+        let mut table = Table::new(["VOLUME", "FIELD", "FROM", "TO"]);
+        for VolumeChange { volume, field, from, to } in view.volumes {
+            table.row([volume, field.to_owned(), shown(from), shown(to)]);
         }
         printer.raw(format!("\n{table}").as_bytes())?;
     }

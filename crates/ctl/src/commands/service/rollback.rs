@@ -1,4 +1,6 @@
-//! `service rollback [--to N] SERVICE`
+//! `service rollback [--to N] [--with-data] SERVICE`
+
+mod with_data;
 
 use cluster_client::Error;
 use cluster_compose::values::digits;
@@ -6,13 +8,16 @@ use cluster_pb::control::v1::RollBackServiceRequest;
 
 use super::converge::{self, Goal, Patience};
 use super::version::Expected;
+use crate::consent::Consent;
 use crate::invocation::Invocation;
+use crate::output::Format;
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Tasks are replaced under the service's rollback policy (--rollback-…). Waits \
                         until that is done; Ctrl-C detaches. Only what the tasks run is rolled \
-                        back: replicas, labels, ports and policies stay."
+                        back: replicas, labels, ports and policies stay, and without --with-data so does the \
+                        data of volumes."
 )]
 pub struct Args {
     /// Name, id, or at least its first six characters
@@ -21,6 +26,18 @@ pub struct Args {
     /// The revision to roll back to, as shown by `service history` (default: the previous one)
     #[arg(long, value_name = "REVISION", value_parser = revision, allow_hyphen_values = true)]
     to: Option<u32>,
+
+    /// The service's volumes go back too, to their snapshots from before the update; what was written since is set
+    /// aside for 7 days
+    #[arg(long)]
+    with_data: bool,
+
+    #[command(flatten)]
+    consent: Consent,
+
+    /// Output format
+    #[arg(long, short, value_name = "FORMAT", default_value = "table", requires = "with_data")]
+    output: Format,
 
     #[command(flatten)]
     expected: Expected,
@@ -41,6 +58,9 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut client = invocation.client()?;
     let service = converge::read(&mut client, &args.service).await?;
     args.expected.check(&service)?;
+    if args.with_data {
+        return with_data::run(args, &service, &mut client, invocation).await;
+    }
     let request = RollBackServiceRequest {
         id: service.id.clone(),
         version: service.version,

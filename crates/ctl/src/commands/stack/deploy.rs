@@ -1,7 +1,7 @@
 //! `stack deploy [STACK]`
 //!
-//! *Flow.* Everything is read and checked first. Then networks, secrets and configs are made, and the services, see
-//! `steps`.
+//! *Flow.* Everything is read and checked first. Then networks, secrets and configs are made, volumes are updated,
+//! and the services follow, see `steps`.
 
 mod left;
 mod order;
@@ -21,7 +21,7 @@ use super::compare::{admit, gone, notices, place_by_role, refuse_ports_left_behi
 use super::files::{Files, Project, refuse_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
 use super::rm::is_gone;
-use super::{build, forecast, queue, routes};
+use super::{build, forecast, protection, queue, routes};
 use crate::commands::service::converge::Patience;
 use crate::commands::service::dry_run::{self, DryRun};
 use crate::flags;
@@ -84,11 +84,16 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             invocation.printer.say(&format!("notice: {notice}"));
         }
     }
+    let updates = protection::take_updates(&mut stack, &present);
+    if !stack.protection.is_empty() {
+        client.refuse_unless_protects_volumes().await?;
+    }
     admit(&stack, &present)?;
     if !args.prune {
         refuse_ports_left_behind(&stack, &present)?;
     }
     notices(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
+    protection::notices(&updates).iter().for_each(|line| invocation.printer.say(line));
     if args.dry_run.dry_run {
         unseen_secrets(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
         queue::report_waiting(&mut client, &stack.name, invocation).await?;
@@ -96,7 +101,8 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         let all = forecast::all_changes(&stack, &present, &changed, args.prune);
         let known = forecast::changes(&stack, &present, &changed);
         let routes = routes::changes(&stack, &present, args.prune);
-        let plan = dry_run::Plan { changes: all, known, routes };
+        let volumes = updates.iter().flat_map(|update| update.changes()).collect();
+        let plan = dry_run::Plan { changes: all, known, routes, volumes };
         dry_run::show_all(invocation, &mut client, &args.dry_run, plan).await?;
         return refuse_missing(&stack.missing);
     }
@@ -132,6 +138,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     make_networks(&stack, &mut present, &mut client, invocation).await?;
     let versions = store_files(&stack, &present, &mut client, invocation).await?;
+    protection::apply(&updates, &args.patience, &mut client, invocation).await?;
     let mut deploy = Deploy::new(args, &stack, present, versions, client)?;
     deploy.write_all(invocation).await?;
     deploy.finish(invocation).await?;

@@ -10,9 +10,9 @@ use serde::Serialize;
 use super::compare::{admit, gone, is_kept, notices, place_by_role, wanted};
 use super::files::{Files, warn_of_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
-use super::queue;
+use super::{protection, queue};
 use crate::commands::service::diff::{Difference, differences};
-use crate::commands::service::routing::{self, RoutingChange};
+use crate::commands::service::routing;
 use crate::invocation::Invocation;
 use crate::output::{Format, Table};
 
@@ -42,12 +42,12 @@ struct StackDiffView {
 
 #[derive(Serialize)]
 struct ChangeView {
-    /// service, network, secret or config
+    /// service, network, volume, secret or config
     kind: &'static str,
     name: String,
     /// create, update, remove, or leave: `stack deploy --prune` removes it
     action: &'static str,
-    /// Of a service that is updated, and the routes of a new one.
+    /// Of a service or volume that is updated, and the routes of a new one.
     differences: Vec<Difference>,
 }
 
@@ -62,8 +62,10 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     for member in &mut stack.services {
         place_by_role(member, &present, &client);
     }
+    let updates = protection::take_updates(&mut stack, &present);
     admit(&stack, &present)?;
     notices(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
+    protection::notices(&updates).iter().for_each(|line| invocation.printer.say(line));
     queue::report_waiting(&mut client, &stack.name, invocation).await?;
     let mut changes = Vec::new();
     let mut note = |kind, name: &str, action, differences| {
@@ -83,6 +85,11 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     for (_, name) in &changed {
         note(FileKind::Config.name(), name, "update", Vec::new());
     }
+    for update in &updates {
+        let changes = update.changes().into_iter();
+        let differences = changes.map(|it| difference(it.field, it.from, it.to)).collect();
+        note("volume", update.name(), "update", differences);
+    }
     let is_kept = is_kept(&stack, &present);
     for member in &stack.services {
         let existing = present.service(&member.spec.name);
@@ -91,7 +98,8 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         });
         let name = &member.spec.name;
         let routed = existing.and_then(|service| service.routing.as_ref());
-        let of_routes = routing::changes(name, routed, &member.routing).into_iter().map(difference);
+        let of_routes = routing::changes(name, routed, &member.routing).into_iter();
+        let of_routes = of_routes.map(|it| difference(it.field, it.from, it.to));
         let Some(before) = existing.and_then(|service| service.spec.clone()) else {
             note("service", name, "create", of_routes.collect());
             continue;
@@ -130,9 +138,9 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     printer.table(&table)
 }
 
-fn difference(change: RoutingChange) -> Difference {
+fn difference(field: &str, from: String, to: String) -> Difference {
     let side = |text: String| (!text.is_empty()).then(|| text.into());
-    Difference { field: change.field.to_owned(), from: side(change.from), to: side(change.to) }
+    Difference { field: field.to_owned(), from: side(from), to: side(to) }
 }
 
 /// The spec alone, with defaults written out.

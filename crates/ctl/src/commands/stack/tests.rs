@@ -4,6 +4,7 @@ mod again;
 mod anew;
 mod queued;
 mod routes;
+mod volumes;
 
 use std::fs;
 

@@ -1,17 +1,17 @@
 //! `volume create NAME`
 
-use std::time::Duration;
-
 use cluster_client::Error;
 use cluster_compose::values::amount::bytes;
 use cluster_compose::values::label::{Label, label};
 use cluster_compose::values::mount::{PER, option};
-use cluster_pb::control::v1::CreateVolumeRequest;
+use cluster_pb::control::v1::{CreateVolumeRequest, Volume};
 use cluster_pb::types::v1::VolumeSpec;
+use tokio::signal::unix::SignalKind;
 
+use super::waiting::{Wait, Watch};
+use super::{importing, protection};
 use crate::invocation::Invocation;
-
-const PERIOD: Duration = Duration::from_millis(300);
+use crate::output::Format;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -23,16 +23,26 @@ pub struct Args {
     #[arg(long, value_name = "PER", value_parser = PER)]
     per: Option<String>,
 
-    /// Import existing data, such as a Docker volume, from a folder of a node. Stop the programs that write it first
+    /// Import existing data, such as a Docker volume, from a folder of a node. Stop the programs that write it first,
+    /// or add --live
     #[arg(long, value_name = "NODE:PATH")]
     from: Option<String>,
+
+    /// Copy that folder while programs still write it; then stop them, and `volume finish` copies the rest
+    #[arg(long, requires = "from")]
+    live: bool,
+
+    /// Return at once instead of waiting until that folder is copied
+    #[arg(long, requires = "from")]
+    detach: bool,
 
     /// Option of a volume that is mounted from a server or device, as for Docker's local driver: type=nfs,
     /// o=addr=10.0.0.9,rw, device=:/export/data
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = option)]
     opt: Vec<(String, String)>,
 
-    /// Size of each part, reserved at once and never exceeded (default: limited only by the node's disk)
+    /// Size of each part, reserved at once and never exceeded (default: limited only by the node's disk; 10G with
+    /// snapshots or a second copy)
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     size: Option<u64>,
 
@@ -43,6 +53,9 @@ pub struct Args {
     // Docker's only one that every machine has.
     #[arg(long, short, hide = true, value_parser = ["local"])]
     driver: Option<String>,
+
+    #[command(flatten)]
+    protection: protection::Flags,
 }
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
@@ -66,28 +79,26 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         per: args.per.clone().unwrap_or_default(),
         options: args.opt.iter().cloned().collect(),
         size_bytes: args.size.unwrap_or(0),
-        protection: None,
+        protection: args.protection.change().of_new_volume(),
     };
-    let brings = !from_node.is_empty();
-    let name = args.name.clone();
-    let request = CreateVolumeRequest { name, spec: Some(spec), from_node, from_path, live: false };
+    let (name, live) = (args.name.clone(), args.live);
+    let request = CreateVolumeRequest { name, spec: Some(spec), from_node, from_path, live };
     invocation.client()?.create_volume(request).await?;
-    if brings {
-        arrive(&args.name, invocation).await?;
+    if let Some(from) = &args.from {
+        let watch = Watch::from(Wait { detach: args.detach, quiet: false, output: Format::Table });
+        let stage = format!("{from} is being copied");
+        let look = |volume: &Volume| importing::progress(volume, &stage, live);
+        let copied = watch.volume(&args.name, invocation, look).await?;
+        if copied.is_none() && !args.detach && !live {
+            // A script would go on to remove the folder.
+            return Err(Error::interrupted(SignalKind::interrupt().as_raw_value()));
+        }
+        if live {
+            invocation.printer.say(&format!(
+                "stop the programs that write {from}; then `clusterctl volume finish {}` copies the rest",
+                args.name
+            ));
+        }
     }
     invocation.printer.data(&args.name)
-}
-
-/// Waits until the data is there.
-async fn arrive(name: &str, invocation: &mut Invocation) -> Result<(), Error> {
-    loop {
-        let volume = super::find(name, false, invocation).await?;
-        let Some(part) = volume.parts.first().filter(|part| part.incoming) else { return Ok(()) };
-        if !part.trouble.is_empty() {
-            let hint = format!("`clusterctl volume rm {name}`, then try again");
-            let failed = Error::refused(format!("the data did not get into volume {name}"));
-            return Err(failed.cause(part.trouble.clone()).hint(hint));
-        }
-        tokio::time::sleep(PERIOD).await;
-    }
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use cluster_client::{Error, Exit};
 use cluster_pb::control::v1::{MoveVolumeRequest, VolumePart};
 
-use super::{find, part};
-use crate::commands::service::converge::{self, Goal, Patience};
-use crate::invocation::{Invocation, for_each};
+use super::{find, part, waiting};
+use crate::commands::service::converge::Patience;
+use crate::invocation::Invocation;
 
 const PERIOD: Duration = Duration::from_millis(300);
 /// Managers may be restarted meanwhile.
@@ -53,17 +53,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         }
     };
     invocation.printer.data(&moved)?;
-    let mut client = invocation.client()?;
-    for_each(invocation, &services, async |invocation, service| {
-        let service = converge::read(&mut client, service).await?;
-        let goal = Goal::changed(&service, service.version).whoever_paused();
-        match goal.is_job() {
-            // It runs when it is its turn, and perhaps for hours.
-            true => Ok(()),
-            false => converge::wait(invocation, &mut client, &goal, &args.patience).await,
-        }
-    })
-    .await
+    waiting::services(&services, &args.patience, invocation).await
 }
 
 /// Returns when the data is there, with the services that use it.

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use cluster_client::Error;
-use cluster_pb::control::v1::{Volume, VolumePart};
-use serde::Serialize;
 
-use super::all;
+use super::protection::ProtectionView;
+use super::view::{OutcomeView, PartView, VolumeView};
+use super::{all, unknown};
 use crate::invocation::{Invocation, for_each};
+use crate::local_time::Zone;
 use crate::output::{Format, Show, Table, pairs};
-use crate::text::{bytes, moment};
+use crate::text::{age, ago, bytes, moment, span};
 
 #[derive(Debug, clap::Args)]
 pub struct LsArgs {
@@ -30,94 +31,22 @@ pub struct InspectArgs {
     show: Show,
 }
 
-/// A volume as it is printed.
-#[derive(Debug, Serialize)]
-struct VolumeView {
-    name: String,
-    /// slot, node or all; null for what is mounted from elsewhere.
-    per: Option<String>,
-    /// As for Docker's local driver.
-    options: BTreeMap<String, String>,
-    /// Room for each part; null: what the node's disk has.
-    size_bytes: Option<u64>,
-    labels: BTreeMap<String, String>,
-    created_at_ms: u64,
-    /// An earlier release made it: a folder of each node that used it.
-    plain: bool,
-    services: Vec<String>,
-    parts: Vec<PartView>,
-}
-
-#[derive(Debug, Serialize)]
-struct PartView {
-    name: String,
-    node: String,
-    /// So many have it now.
-    tasks: u32,
-    /// Null: nowhere.
-    moves_to: Option<String>,
-    /// Why it did not get to another node.
-    trouble: Option<String>,
-    /// It is still being brought in from elsewhere.
-    incoming: bool,
-    node_down: bool,
-    /// Null: its node did not say.
-    used_bytes: Option<u64>,
-    /// The bound that it has now; null: none, or its node did not say.
-    size_bytes: Option<u64>,
-    /// Why that is less than the volume's size; null: it is not.
-    lacks_room: Option<String>,
-}
-
-impl From<Volume> for VolumeView {
-    fn from(volume: Volume) -> Self {
-        let spec = volume.spec.unwrap_or_default();
-        let per = match (spec.per.as_str(), spec.options.is_empty(), volume.plain) {
-            ("", true, false) => Some("slot".to_owned()),
-            ("", true, true) => Some("node".to_owned()),
-            ("", false, _) => None,
-            (per, ..) => Some(per.to_owned()),
-        };
-        Self {
-            name: volume.name,
-            per,
-            options: spec.options,
-            size_bytes: Some(spec.size_bytes).filter(|size| *size > 0),
-            labels: spec.labels,
-            created_at_ms: volume.created_at_ms,
-            plain: volume.plain,
-            services: volume.services,
-            parts: volume.parts.into_iter().map(PartView::from).collect(),
-        }
-    }
-}
-
-impl From<VolumePart> for PartView {
-    fn from(part: VolumePart) -> Self {
-        let given = |text: String| Some(text).filter(|text| !text.is_empty());
-        Self {
-            name: part.name,
-            node: part.node,
-            tasks: part.tasks,
-            moves_to: given(part.moves_to),
-            trouble: given(part.trouble),
-            incoming: part.incoming,
-            node_down: part.node_down,
-            used_bytes: part.used_bytes,
-            size_bytes: Some(part.size_bytes).filter(|size| *size > 0),
-            lacks_room: given(part.lacks_room),
-        }
-    }
-}
-
 impl PartView {
     fn state(&self) -> String {
         match (&self.moves_to, &self.trouble) {
+            _ if self.restoring => "being restored".to_owned(),
+            _ if self.second_copy.as_ref().is_some_and(|it| it.takes_over) => {
+                "being taken over".to_owned()
+            }
+            _ if self.lost => "lost".to_owned(),
+            (_, None) if self.awaits_finish => "awaits finish".to_owned(),
+            (None, Some(_)) if self.converting => "not converted".to_owned(),
             (Some(node), _) => format!("moves to {node}"),
             (None, Some(_)) if self.incoming => "did not get in".to_owned(),
             (None, None) if self.incoming => "comes in".to_owned(),
             (None, Some(_)) => "did not get away".to_owned(),
             (None, None) if self.node_down => "node is down".to_owned(),
+            (None, None) if self.converting => "converting".to_owned(),
             (None, None) if self.lacks_room.is_some() => "lacks room".to_owned(),
             (None, None) if self.tasks > 0 => "in use".to_owned(),
             (None, None) => "idle".to_owned(),
@@ -131,6 +60,41 @@ impl PartView {
             (Some(used), Some(size)) => format!("{} of {}", bytes(used), bytes(size)),
         }
     }
+
+    /// `worker-3, 7 seconds old`
+    fn second(&self, protection: &ProtectionView) -> String {
+        let Some(second) = &self.second_copy else {
+            return if protection.copies > 1 { "missing" } else { "none" }.to_owned();
+        };
+        let facts = [
+            Some(second.node.clone()),
+            second.node_down.then(|| "down".to_owned()),
+            (second.state != "current" || second.age_ms.is_none()).then(|| second.state.clone()),
+            second.age_ms.map(|ms| format!("{} old", age(ms))),
+        ];
+        facts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    }
+
+    /// `2 hours ago, overdue`
+    fn last_backup(&self, now_ms: u64) -> String {
+        let backup = &self.backup;
+        let has_failed =
+            |outcome: &Option<OutcomeView>| outcome.iter().any(|it| it.error.is_some());
+        let facts = [
+            Some(backup.last.as_ref().map_or("none".to_owned(), |last| ago(last.at_ms, now_ms))),
+            backup.last.as_ref().filter(|it| it.is_of_files_in_use()).map(|it| it.how().to_owned()),
+            backup.overdue.then(|| "overdue".to_owned()),
+            has_failed(&backup.backed_up).then(|| "last try failed".to_owned()),
+            has_failed(&backup.checked).then(|| "check failed".to_owned()),
+            backup.running.as_ref().map(|work| format!("{work} runs")),
+        ];
+        facts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    }
+
+    fn has_met_backups(&self) -> bool {
+        let backup = &self.backup;
+        backup.last.is_some() || backup.running.is_some() || backup.backed_up.is_some()
+    }
 }
 
 pub async fn list(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -138,27 +102,39 @@ pub async fn list(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Erro
         all(args.show.stale, !args.show.quiet, invocation).await?.into_iter().map(VolumeView::from);
     let wanted = volumes.filter(|volume| !args.unused || volume.services.is_empty());
     let volumes: Vec<VolumeView> = wanted.collect();
-    let printer = &mut invocation.printer;
+    let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);
     if args.show.quiet {
         return volumes.iter().try_for_each(|volume| printer.data(&volume.name));
     }
     if args.show.output == Format::Json {
         return printer.json(&volumes);
     }
-    let mut table = Table::new(["VOLUME", "NODE", "STATE", "USED", "SERVICES"]);
+    // The last two would say nothing in a cluster that protects no volume.
+    let header = ["VOLUME", "NODE", "STATE", "USED", "SERVICES", "SECOND COPY", "BACKUP"];
+    let is_protected = |volume: &VolumeView| {
+        volume.protection.copies > 1
+            || volume.protection.backup_every_ms.is_some()
+            || volume.parts.iter().any(PartView::has_met_backups)
+    };
+    let columns = header.len() - if volumes.iter().any(is_protected) { 0 } else { 2 };
+    let mut table = Table::of(header.map(str::to_owned)[..columns].to_vec());
     for volume in volumes {
         let services = volume.services.join(" ");
         if volume.parts.is_empty() {
             let state = if volume.options.is_empty() { "no data yet" } else { "mounted" };
             let none = || "-".to_owned();
-            table.row([volume.name, none(), state.to_owned(), none(), services]);
+            let row = [volume.name, none(), state.to_owned(), none(), services, none(), none()];
+            table.push(row[..columns].to_vec());
             continue;
         }
         for part in volume.parts {
             let state = if volume.plain { "plain".to_owned() } else { part.state() };
             let name = format!("{}/{}", volume.name, part.name);
             let used = part.used();
-            table.row([name, part.node, state, used, services.clone()]);
+            let (second, backup) = (part.second(&volume.protection), part.last_backup(now_ms));
+            let node = if part.lost { "-".to_owned() } else { part.node };
+            let row = [name, node, state, used, services.clone(), second, backup];
+            table.push(row[..columns].to_vec());
         }
     }
     printer.table(&table)
@@ -168,16 +144,15 @@ pub async fn inspect(args: &InspectArgs, invocation: &mut Invocation) -> Result<
     let known = all(args.show.stale, true, invocation).await?;
     let known: Vec<VolumeView> = known.into_iter().map(VolumeView::from).collect();
     for_each(invocation, &args.names, async |invocation, wanted| {
-        let found = known.iter().find(|volume| volume.name == *wanted).ok_or_else(|| {
-            Error::refused(format!("this cluster has no volume `{wanted}`"))
-                .hint("`clusterctl volume ls` lists them")
-        })?;
-        args.show.one(&mut invocation.printer, &found.name, found, describe)
+        let found =
+            known.iter().find(|volume| volume.name == *wanted).ok_or_else(|| unknown(wanted))?;
+        let now_ms = invocation.clock.now_ms();
+        args.show.one(&mut invocation.printer, &found.name, found, |it| describe(it, now_ms))
     })
     .await
 }
 
-fn describe(volume: &VolumeView) -> String {
+fn describe(volume: &VolumeView, now_ms: u64) -> String {
     let join = |pairs: &BTreeMap<String, String>| {
         let texts: Vec<String> =
             pairs.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -192,11 +167,12 @@ fn describe(volume: &VolumeView) -> String {
         let why = part.trouble.as_ref().or(part.lacks_room.as_ref());
         let why = why.map(|why| format!(": {why}")).unwrap_or_default();
         let used = part.used_bytes.map(|_| format!(", {} used", part.used())).unwrap_or_default();
-        format!("{} on {}{used}, {}{why}", part.name, part.node, part.state())
+        let home = if part.lost { String::new() } else { format!(" on {}", part.node) };
+        format!("{}{home}{used}, {}{why}", part.name, part.state())
     };
     let parts: Vec<String> = volume.parts.iter().map(part).collect();
     let created = if volume.plain { String::new() } else { moment(volume.created_at_ms) };
-    pairs(&[
+    let mut text = pairs(&[
         ("name", volume.name.clone()),
         ("created", created),
         ("per", per.to_owned()),
@@ -205,5 +181,77 @@ fn describe(volume: &VolumeView) -> String {
         ("parts", parts.join("; ")),
         ("services", volume.services.join(", ")),
         ("labels", join(&volume.labels)),
-    ])
+        ("protection", protection(&volume.protection)),
+    ]);
+    let zone = Zone::local_or_utc();
+    for part in &volume.parts {
+        let rows = what_protects(volume, part, &zone, now_ms);
+        if !rows.is_empty() {
+            text.push_str(&format!("\n{}/{}\n", volume.name, part.name));
+            text.extend(rows.lines().map(|line| format!("  {line}\n")));
+        }
+    }
+    text
+}
+
+fn protection(set: &ProtectionView) -> String {
+    let every = set
+        .backup_every_ms
+        .map(|ms| format!("a backup every {}, keeping {}", span(ms), set.backup_keep));
+    let facts = [
+        (set.copies > 1)
+            .then(|| format!("a second copy, at most {} behind", span(set.max_loss_ms))),
+        (set.snapshots > 0).then(|| format!("snapshots before the last {} updates", set.snapshots)),
+        every,
+        set.backup_command.as_ref().map(|command| format!("dumps by `{command}`")),
+        set.restore_command.as_ref().map(|command| format!("restores by `{command}`")),
+        set.backup_stop.then(|| "tasks stop for backups of files".to_owned()),
+    ];
+    facts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+/// Where else a part's data is, and how old. Empty if nowhere.
+fn what_protects(volume: &VolumeView, part: &PartView, zone: &Zone, now_ms: u64) -> String {
+    let when = |at_ms| format!("{}, {}", zone.show(at_ms), ago(at_ms, now_ms));
+    let ended = |outcome: &OutcomeView| match &outcome.error {
+        Some(error) => format!("{}, failed: {error}", when(outcome.at_ms)),
+        None => format!("{}, went well", when(outcome.at_ms)),
+    };
+    let mut rows = Vec::new();
+    if volume.protection.copies > 1 {
+        let trouble = part.second_copy.as_ref().and_then(|second| second.trouble.as_ref());
+        let why = trouble.or(part.lacks_second.as_ref()).map(|why| format!(": {why}"));
+        rows.push(("second copy", part.second(&volume.protection) + &why.unwrap_or_default()));
+    }
+    rows.extend(part.snapshots.iter().map(|it| {
+        (
+            "snapshot",
+            format!("{} of {}, before revision {}", it.number, when(it.at_ms), it.before_revision),
+        )
+    }));
+    rows.extend(part.set_aside.iter().map(|it| {
+        let (at, until) = (zone.show(it.at_ms), zone.show(it.until_ms));
+        (
+            "set aside",
+            format!("{} on {}, by a {} at {at}, until {until}", it.name, it.node, it.cause),
+        )
+    }));
+    let backup = &part.backup;
+    let overdue = if backup.overdue { ", overdue" } else { "" };
+    let last = backup
+        .last
+        .as_ref()
+        .map(|it| format!("{} of {} ({})", it.short_id(), when(it.at_ms), it.facts()));
+    let last = last.or_else(|| volume.protection.backup_every_ms.map(|_| "none yet".to_owned()));
+    rows.extend(last.map(|last| ("backup", last + overdue)));
+    rows.extend(backup.running.clone().map(|work| ("under way", work)));
+    rows.extend(
+        backup.backed_up.iter().filter(|it| it.error.is_some()).map(|it| ("last try", ended(it))),
+    );
+    rows.extend(backup.checked.iter().map(|it| ("last check", ended(it))));
+    rows.extend(part.restored.iter().map(|it| ("last restore", ended(it))));
+    if !rows.is_empty() {
+        rows.insert(0, ("stored as", part.stored_as.clone().unwrap_or_default()));
+    }
+    pairs(&rows)
 }

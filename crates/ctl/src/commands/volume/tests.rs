@@ -1,5 +1,9 @@
 //! Whole command lines against a scripted manager.
 
+mod protecting;
+mod recovering;
+mod story;
+
 use cluster_pb::control::v1::{
     GetServiceResponse, MoveVolumeRequest, Volume, VolumePart, WatchServiceResponse,
 };

@@ -1,0 +1,187 @@
+//! `volume backup|verify|backups VOLUME[/PART]`
+
+use std::time::Duration;
+
+use cluster_client::{Client, Error};
+use cluster_pb::control::v1::{
+    BackUpVolumeRequest, ListBackupsRequest, ListBackupsResponse, Volume, VolumePart,
+};
+use serde::Serialize;
+
+use super::protection::{ProtectionView, is_btrfs};
+use super::view::BackupView;
+use super::waiting::{Begun, Progress, Wait, Watch};
+use super::{all, part, part_of};
+use crate::invocation::Invocation;
+use crate::local_time::Zone;
+use crate::output::{Format, Table};
+use crate::text::{ago, bytes, span};
+
+/// A worker reads the list from the repository, which takes longer than a manager's own answers.
+const LISTING: Duration = Duration::from_secs(25);
+/// What restic restored on two busy cores.
+const RESTORED_BYTES_PER_S: u64 = 16_000_000;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Such as db/1; the volume's name alone if it has one part
+    #[arg(value_name = "VOLUME[/PART]")]
+    part: String,
+
+    #[command(flatten)]
+    wait: Wait,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct ListArgs {
+    /// Such as db/1, also of a volume that was removed; the volume's name alone if it has one part
+    #[arg(value_name = "VOLUME[/PART]")]
+    part: String,
+
+    /// Output format
+    #[arg(long, short, value_name = "FORMAT", default_value = "table")]
+    output: Format,
+
+    /// Print ids only
+    #[arg(long, short)]
+    quiet: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    Backup,
+    Verify,
+}
+
+#[derive(Serialize)]
+struct RunView {
+    part: String,
+    /// False: nobody waited for the end.
+    done: bool,
+    /// The one that was made or tried.
+    backup: Option<BackupView>,
+}
+
+#[derive(Serialize)]
+struct ListView {
+    part: String,
+    /// As restic names it.
+    repository: String,
+    /// The oldest first.
+    backups: Vec<BackupView>,
+}
+
+pub async fn run(work: Work, args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+    let (volume, part) = part(&args.part);
+    let known = all(false, false, invocation).await?;
+    let found = known.iter().find(|known| known.name == volume);
+    // The managers say what is wrong with a name.
+    let cost = found.and_then(|volume| cost(work, volume, part_of(volume, &part).ok()?));
+    cost.iter().for_each(|line| invocation.printer.say(line));
+    let request = BackUpVolumeRequest { volume, part, verify: work == Work::Verify };
+    let taken = invocation.client()?.back_up_volume(request).await?;
+    let begun = Begun { ticket: taken.ticket, at_ms: invocation.clock.now_ms() };
+    let shown = taken.part;
+    let look = |_: &Volume, part: &VolumePart| progress(work, begun, &shown, part);
+    let ended = Watch::from(args.wait).part(&shown, invocation, look).await?;
+    let view = RunView { part: shown, done: ended.is_some(), backup: ended.flatten() };
+    if let Some(backup) = view.backup.as_ref().filter(|_| !args.wait.quiet) {
+        let what = if work == Work::Verify { "can be restored" } else { "is made" };
+        let (id, facts) = (backup.short_id(), backup.facts());
+        invocation.printer.say(&format!("{}: backup {id} ({facts}) {what}", view.part));
+    }
+    match args.wait.output {
+        Format::Json => invocation.printer.json(&view),
+        Format::Table => invocation.printer.data(&view.part),
+    }
+}
+
+fn cost(work: Work, volume: &Volume, part: &VolumePart) -> Option<String> {
+    let shown = format!("{}/{}", volume.name, part.name);
+    if work == Work::Verify {
+        let size = part.backups.as_ref()?.last.as_ref().map(|last| last.bytes)?;
+        return (size > 0).then(|| {
+            let (room, time) = (bytes(size), restore_time(size));
+            format!(
+                "The newest backup of {shown} is restored into a scratch folder: {room}, {time}."
+            )
+        });
+    }
+    let protection = ProtectionView::of(volume.spec.as_ref());
+    if part.tasks == 0 || is_btrfs(part) || protection.backup_command.is_some() {
+        return None;
+    }
+    Some(match protection.backup_stop {
+        true => format!("The tasks of {shown} stop while its files are read."),
+        false => format!(
+            "warning: the files of {shown} are read while in use, and may not fit together; `clusterctl volume \
+             update` with --snapshots, --backup-command or --backup-stop avoids that"
+        ),
+    })
+}
+
+fn progress(
+    work: Work,
+    begun: Begun,
+    shown: &str,
+    part: &VolumePart,
+) -> Result<Progress<Option<BackupView>>, Error> {
+    let backups = part.backups.clone().unwrap_or_default();
+    let (last, what) = match work {
+        Work::Backup => (&backups.backed_up, "backup"),
+        Work::Verify => (&backups.checked, "trial restore"),
+    };
+    match begun.outcome(last.as_ref()) {
+        Some(ended) if ended.error.is_empty() => Ok(Progress::Done(backups.last.map(Into::into))),
+        Some(ended) => {
+            Err(Error::refused(format!("the {what} of {shown} failed")).cause(ended.error.clone()))
+        }
+        None if backups.running.is_empty() => {
+            Err(Error::refused(format!("the {what} of {shown} was called off")).hint("try again"))
+        }
+        None => Ok(Progress::At(format!("{shown}: the {what} is under way"))),
+    }
+}
+
+/// `about 1m3s at 16 MB/s`
+pub fn restore_time(size: u64) -> String {
+    let seconds = size.div_ceil(RESTORED_BYTES_PER_S).max(1);
+    let rounded = if seconds < 600 { seconds } else { seconds.next_multiple_of(60) };
+    format!("about {} at {} MB/s", span(rounded * 1000), RESTORED_BYTES_PER_S / 1_000_000)
+}
+
+pub async fn stored(text: &str, invocation: &Invocation) -> Result<ListBackupsResponse, Error> {
+    let (volume, part) = part(text);
+    let timeout = invocation.global.timeout.saturating_add(LISTING);
+    let client = Client::open(&invocation.global.selection(), timeout)?;
+    client.with_clock(&invocation.clock).list_backups(ListBackupsRequest { volume, part }).await
+}
+
+pub async fn list(args: &ListArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    // Within the usual time.
+    invocation.client()?.refuse_unless_protects_volumes().await?;
+    let ListBackupsResponse { part, backups, repository } = stored(&args.part, invocation).await?;
+    let view =
+        ListView { part, repository, backups: backups.into_iter().map(Into::into).collect() };
+    let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);
+    if args.quiet {
+        return view.backups.iter().try_for_each(|backup| printer.data(&backup.id));
+    }
+    if args.output == Format::Json {
+        return printer.json(&view);
+    }
+    let zone = Zone::local_or_utc();
+    let mut table = Table::new(["ID", "TIME", "AGE", "SIZE", "METHOD"]).spare(&["AGE"]);
+    for backup in &view.backups {
+        table.row([
+            backup.short_id().to_owned(),
+            zone.show(backup.at_ms),
+            ago(backup.at_ms, now_ms),
+            backup.bytes.map_or("-".to_owned(), bytes),
+            backup.how().to_owned(),
+        ]);
+    }
+    printer.table(&table)?;
+    printer.say(&format!("the repository of {} is {}", view.part, view.repository));
+    Ok(())
+}

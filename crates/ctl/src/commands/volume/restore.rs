@@ -1,0 +1,181 @@
+//! `volume restore VOLUME[/PART][~NUMBER]`
+//!
+//! *Flow.* `earlier` finds the data that the user means, `costs` says what will happen, and the user agrees. Only then
+//! the managers are asked, for exactly that data: a backup that was made meanwhile does not take its place.
+
+mod costs;
+mod earlier;
+
+use clap::builder::NonEmptyStringValueParser;
+use cluster_client::Error;
+use cluster_pb::control::v1::{RestoreVolumeRequest, Volume, VolumePart};
+use cluster_wire::Code;
+use serde::Serialize;
+
+use self::earlier::{Earlier, Target};
+use super::view::AsideView;
+use super::waiting::{self, Begun, Progress, Watch};
+use super::{all, part};
+use crate::commands::service::converge::Patience;
+use crate::consent::Consent;
+use crate::invocation::Invocation;
+use crate::local_time::{Time, Zone, time};
+use crate::output::Format;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Without --at, --backup or --snapshot it takes the newest backup. It first says what that costs, and \
+                  asks. What the part holds is set aside for 7 days under a name such as db/1~7, and `volume restore \
+                  db/1~7` brings it back. Ctrl-C detaches."
+)]
+pub struct Args {
+    /// Such as db/1, or db/1~7 for what was set aside; the volume's name alone if it has one part
+    #[arg(value_name = "VOLUME[/PART]")]
+    part: String,
+
+    /// The last backup at or before this time: '2026-12-01 14:00' (your local time), 2026-12-01T13:00Z, or 3h (ago)
+    #[arg(long, value_name = "TIME", value_parser = time, group = "source")]
+    at: Option<Time>,
+
+    /// The backup with this id, or the start of it, as `volume backups` shows them
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new(), group = "source")]
+    backup: Option<String>,
+
+    /// The snapshot with this number, as `volume inspect` shows them
+    #[arg(long, value_name = "NUMBER", group = "source")]
+    snapshot: Option<u64>,
+
+    /// Restore into a new volume of this name; the part stays as it is
+    #[arg(long = "as", value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
+    as_volume: Option<String>,
+
+    /// The node that gets a backup and is the home afterwards (default: the home, or any node that fits if it is gone)
+    #[arg(long, conflicts_with = "snapshot")]
+    node: Option<String>,
+
+    /// Restore although the home is down: you vouch that nothing runs there
+    #[arg(long)]
+    home_is_off: bool,
+
+    /// Command that reads a dump from its input, in the task (default: the volume's own)
+    #[arg(long, value_name = "COMMAND", conflicts_with = "snapshot")]
+    restore_command: Option<String>,
+
+    #[command(flatten)]
+    consent: Consent,
+
+    /// Output format
+    #[arg(long, short, value_name = "FORMAT", default_value = "table")]
+    output: Format,
+
+    #[command(flatten)]
+    patience: Patience,
+}
+
+#[derive(Default, Serialize)]
+struct RestoreView {
+    /// Gets the data.
+    part: String,
+    /// False: nobody waited for the end, so the rest is null.
+    done: bool,
+    /// Its home.
+    node: Option<String>,
+    /// The name of what it held before; null: that is not kept.
+    set_aside: Option<String>,
+}
+
+pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+    let (named, aside) = earlier::parted(args)?;
+    let mut client = invocation.client()?;
+    client.refuse_unless_protects_volumes().await?;
+    let volumes = all(false, false, invocation).await?;
+    let (shown, earlier) = Earlier::find(args, named, aside, &volumes, invocation).await?;
+    let target = Target::of(shown, &volumes);
+    let costs = costs::of(args, &target, &earlier, invocation.clock.now_ms())?;
+    let consent = Consent { yes: args.consent.yes || args.as_volume.is_some() };
+    consent.ask(&mut invocation.printer, &costs)?;
+    let (volume, part) = part(&target.shown);
+    let request = RestoreVolumeRequest {
+        volume,
+        part,
+        source: Some(earlier.source()),
+        as_volume: args.as_volume.clone().unwrap_or_default(),
+        node: args.node.clone().unwrap_or_default(),
+        home_is_off: args.home_is_off,
+        restore_command: args.restore_command.clone().unwrap_or_default(),
+    };
+    let taken = client.restore_volume(request).await.map_err(|error| {
+        match target.volume.filter(|_| target.part.is_some_and(|part| part.restoring)) {
+            Some(volume) if error.code == Some(Code::NotNow) => {
+                error.hint(waiting::goes_on(&volume.name))
+            }
+            _ => error,
+        }
+    })?;
+    let begun = Begun { ticket: taken.ticket, at_ms: invocation.clock.now_ms() };
+    let look = |volume: &Volume, part: &VolumePart| match progress(begun, &taken.part, part)? {
+        Progress::At(_) if earlier.is_dump() && part.tasks == 0 => {
+            let none = if volume.services.is_empty() { "; no service uses the volume" } else { "" };
+            Ok(Progress::Held(format!("{}: waits for a task to read the dump{none}", taken.part)))
+        }
+        progress => Ok(progress),
+    };
+    let mut watch = Watch::from(&args.patience);
+    // The service that reads it can only be made after this command.
+    watch.detach |= earlier.is_dump() && args.as_volume.is_some();
+    let restored = watch.part(&taken.part, invocation, look).await?;
+    let mut view = RestoreView { part: taken.part, ..RestoreView::default() };
+    if let Some(restored) = restored {
+        let before = target.part.map(|part| part.set_aside.as_slice()).unwrap_or_default();
+        let mut asides = restored.set_aside.into_iter();
+        let aside = asides.find(|aside| before.iter().all(|old| old.number != aside.number));
+        let aside = aside.map(|aside| AsideView::of(&view.part, aside));
+        if !args.patience.is_quiet() {
+            invocation.printer.say(&ending(&view.part, &restored.node, aside.as_ref()));
+        }
+        let set_aside = aside.map(|aside| aside.name);
+        view = RestoreView { done: true, node: Some(restored.node), set_aside, ..view };
+    }
+    match args.output {
+        Format::Json => invocation.printer.json(&view)?,
+        Format::Table => invocation.printer.data(&view.part)?,
+    }
+    match target.volume.filter(|_| view.done && args.as_volume.is_none()) {
+        Some(volume) => waiting::services(&volume.services, &args.patience, invocation).await,
+        None => Ok(()),
+    }
+}
+
+fn ending(shown: &str, node: &str, aside: Option<&AsideView>) -> String {
+    let kept = aside.map(|aside| {
+        let until = Zone::local_or_utc().show(aside.until_ms);
+        format!("; what it held is kept as {} until {until}", aside.name)
+    });
+    format!("{shown} is restored on {node}{}", kept.unwrap_or_default())
+}
+
+/// Of a restore or a rollback. Done with the part as it is then.
+pub fn progress(
+    begun: Begun,
+    shown: &str,
+    part: &VolumePart,
+) -> Result<Progress<VolumePart>, Error> {
+    match begun.outcome(part.restored.as_ref()) {
+        Some(ended) if ended.error.is_empty() => Ok(Progress::Done(part.clone())),
+        Some(ended) => {
+            let failed =
+                Error::refused(format!("{shown} is not restored")).cause(ended.error.clone());
+            Err(match part.restoring {
+                true => failed.hint("it has no other data, so the managers try again"),
+                false => failed,
+            })
+        }
+        None if !part.restoring => {
+            Err(Error::refused(format!("the restore of {shown} was called off")))
+        }
+        None if part.closed && part.tasks > 0 => {
+            Ok(Progress::At(format!("{shown}: its tasks stop")))
+        }
+        None => Ok(Progress::At(format!("{shown}: is being restored"))),
+    }
+}

@@ -1,0 +1,200 @@
+//! Backups, restores, rollbacks and takeovers.
+
+use cluster_pb::control::v1::restore_volume_request::Source;
+use cluster_pb::control::v1::{
+    BackUpVolumeRequest, BackUpVolumeResponse, Backup, ListBackupsRequest, ListBackupsResponse,
+    PartBackups, RestoreVolumeRequest, RestoreVolumeResponse, RollBackDataRequest,
+    RollBackDataResponse, RolledBackPart, SecondCopy, SetAside, TakeOverVolumeRequest,
+    TakeOverVolumeResponse, VolumePart, VolumeSnapshot,
+};
+use serde_json::{Value, json};
+
+use super::part;
+use super::story::{NOW_MS, backup, ended, has, on_btrfs, second, story, two_copies};
+use crate::testing::Ran;
+use crate::testing::fake::FakeManager;
+
+const TICKET: u64 = 9;
+const SNAPSHOT: VolumeSnapshot =
+    VolumeSnapshot { number: 3, at_ms: NOW_MS - 720_000, of_revision: 6, before_revision: 7 };
+
+fn aside() -> SetAside {
+    SetAside { number: 7, node: "worker-2".into(), cause: "restore".into(), ..Default::default() }
+}
+
+/// Against managers that take every request. The oldest backup is a dump.
+fn run(parts: &[VolumePart], line: &str) -> (Ran, FakeManager) {
+    let dump = Backup { method: "dump".into(), ..backup("dd01", 9_000_000) };
+    let backups = vec![dump, backup("aa01", 7_199_600), backup("aa02", 60_000)];
+    let script = story(two_copies(), parts)
+        .answer(move |_: &ListBackupsRequest| {
+            let (part, repository) = ("db/1".into(), "/backups/volumes/db/1".into());
+            Ok(ListBackupsResponse { part, backups: backups.clone(), repository })
+        })
+        .answer(|_: &BackUpVolumeRequest| {
+            Ok(BackUpVolumeResponse { part: "db/1".into(), ticket: TICKET })
+        })
+        .answer(|_: &RestoreVolumeRequest| {
+            Ok(RestoreVolumeResponse { part: "db/1".into(), ticket: TICKET })
+        })
+        .answer(|_: &TakeOverVolumeRequest| {
+            Ok(TakeOverVolumeResponse { parts: vec!["db/1".into()], node: "worker-3".into() })
+        })
+        .answer(|_: &RollBackDataRequest| {
+            let part = RolledBackPart {
+                part: "db/1".into(),
+                snapshot: Some(SNAPSHOT),
+                set_aside: Some(aside()),
+            };
+            Ok(RollBackDataResponse { version: 5, revision: 6, parts: vec![part], ticket: TICKET })
+        });
+    crate::testing::run(script, &line.split(' ').collect::<Vec<_>>())
+}
+
+#[test]
+fn a_backup_ends_with_its_own_outcome() {
+    let with = |running: &str, backed_up| {
+        let last = Some(backup("aa02", 0));
+        let backups =
+            PartBackups { running: running.into(), backed_up, last, ..Default::default() };
+        VolumePart { backups: Some(backups), ..part() }
+    };
+    let parts =
+        [part(), with("backup", ended(1, "an earlier failure")), with("", ended(TICKET, ""))];
+    let (ran, _manager) = run(&parts, "volume backup db -o json");
+    has(&ran.err, &["read while in use", "backup aa02 (snapshot, 1.4GiB) is made"]);
+    assert_eq!(serde_json::from_str::<Value>(&ran.out).unwrap()["backup"]["id"], "aa02");
+    let (ran, _manager) = run(&[with("", ended(TICKET, "bucket is away"))], "volume backup db");
+    assert!(ran.code == 1 && ran.err.contains("cause: bucket is away"), "{}", ran.err);
+    // A good backup says nothing about the trial restore.
+    let (ran, manager) = run(&[with("", ended(TICKET, ""))], "volume verify db");
+    assert!(ran.code == 1 && manager.sent::<BackUpVolumeRequest>()[0].verify, "{}", ran.err);
+    let (ran, _manager) = run(&[part()], "volume backups -q db");
+    assert_eq!(ran.out, "dd01\naa01\naa02\n");
+}
+
+#[test]
+fn a_restore_says_what_it_costs_and_needs_consent() {
+    let (ran, manager) = run(&[part()], "volume restore db");
+    assert_eq!((ran.code, manager.sent::<RestoreVolumeRequest>().len()), (2, 0));
+    let costs = [
+        "backup aa02",
+        "postgres that use it stop",
+        "for 7 days",
+        "about 1m40s at 16 MB/s",
+        "--yes",
+    ];
+    has(&ran.err, &costs);
+    let (ran, _manager) = run(&[part()], "volume restore db --backup dd --restore-command psql");
+    has(&ran.err, &["`psql` reads it in the task", "not set aside"]);
+    let (ran, _manager) =
+        run(&[on_btrfs()], "volume restore db --backup dd --restore-command psql");
+    has(&ran.err, &["is set aside"]);
+    // A new volume costs nobody anything.
+    let (ran, manager) = run(&[part()], "volume restore db --as trial --detach");
+    assert_eq!(manager.sent::<RestoreVolumeRequest>()[0].as_volume, "trial", "{}", ran.err);
+}
+
+#[test]
+fn a_restore_takes_the_data_that_was_named() {
+    let kept = VolumePart { snapshots: vec![SNAPSHOT], set_aside: vec![aside()], ..on_btrfs() };
+    let restore =
+        |what: &str| run(std::slice::from_ref(&kept), &format!("volume restore -y -d {what}"));
+    for (what, source) in [
+        ("db", Source::Backup(backup("aa02", 60_000))),
+        ("db --backup aa01", Source::Backup(backup("aa01", 7_199_600))),
+        // The second that the list shows for it.
+        ("db --at 2026-12-01T11:00:00Z", Source::Backup(backup("aa01", 7_199_600))),
+        ("db --at 30m", Source::Backup(backup("aa01", 7_199_600))),
+        ("db --snapshot 3", Source::Snapshot(3)),
+        ("db/1~7", Source::SetAside(7)),
+    ] {
+        let (ran, manager) = restore(what);
+        let sent = manager.sent::<RestoreVolumeRequest>().pop().expect(&ran.err);
+        assert_eq!(
+            (sent.volume.as_str(), sent.part.as_str(), sent.source),
+            ("db", "1", Some(source))
+        );
+    }
+    for (what, why) in [
+        ("db --backup aa", "several backups"),
+        ("db --backup ff", "no backup `ff`"),
+        ("db --at 9h", "no backup so old"),
+        ("db --backup dd", "--restore-command"),
+        ("db --restore-command psql", "consists of files"),
+        ("db --snapshot 4", "no snapshot 4"),
+        ("db/1~8", "nothing is set aside"),
+        ("db/1~x", "VOLUME/PART~NUMBER"),
+        ("db/1~7 --at 1h", "names the data already"),
+    ] {
+        let (ran, manager) = restore(what);
+        assert!(ran.code != 0 && ran.err.contains(why), "{what}: {}", ran.err);
+        assert!(manager.sent::<RestoreVolumeRequest>().is_empty());
+    }
+}
+
+#[test]
+fn a_restore_ends_with_the_name_of_what_was_set_aside() {
+    let restoring =
+        VolumePart { restoring: true, restored: ended(1, "an earlier failure"), ..part() };
+    let restored = VolumePart { restored: ended(TICKET, ""), set_aside: vec![aside()], ..part() };
+    let (ran, _manager) = run(&[part(), restoring, restored], "volume restore -y -o json db");
+    let wanted = json!({ "part": "db/1", "done": true, "node": "worker-2", "set_aside": "db/1~7" });
+    assert_eq!(serde_json::from_str::<Value>(&ran.out).expect(&ran.err), wanted);
+    let failed = VolumePart { restored: ended(TICKET, "no room"), ..part() };
+    let (ran, _manager) = run(&[part(), failed], "volume restore -y db");
+    assert!(ran.code == 1 && ran.err.contains("cause: no room"), "{}", ran.err);
+}
+
+#[test]
+fn a_home_that_is_down_may_still_write() {
+    let down = [VolumePart { node_down: true, second: Some(second("late")), ..on_btrfs() }];
+    for line in ["volume restore -y db", "volume restore -y db --backup dd --restore-command psql"]
+    {
+        let (ran, _manager) = run(&down, line);
+        assert!(ran.code == 1 && ran.err.contains("add --home-is-off"), "{}", ran.err);
+    }
+    let (ran, manager) = run(&down, "volume restore -y -d --home-is-off db");
+    has(&ran.err, &["two of them write at once", "second copy on worker-3 may be newer"]);
+    assert!(manager.sent::<RestoreVolumeRequest>()[0].home_is_off);
+}
+
+#[test]
+fn a_late_copy_takes_over_only_if_its_age_is_accepted() {
+    let with = |second| VolumePart { node_down: true, second, ..on_btrfs() };
+    let late = SecondCopy { age_ms: Some(300_000), ..second("late") };
+    for (part, line, why) in [
+        (with(Some(late.clone())), "volume takeover -y db", "is late: it is 5 minutes old"),
+        (with(Some(late.clone())), "volume takeover --accept-loss db", "--yes"),
+        (with(Some(second("filling"))), "volume takeover -y --accept-loss db", "is not whole"),
+        (with(None), "volume takeover -y db", "volume restore db/1"),
+        (on_btrfs(), "volume takeover -y db", "is not down"),
+    ] {
+        let (ran, manager) = run(&[part], line);
+        assert!(ran.code != 0 && ran.err.contains(why), "{line}: {}", ran.err);
+        assert!(manager.sent::<TakeOverVolumeRequest>().is_empty());
+    }
+    let taking = with(Some(SecondCopy { takes_over: true, ..late.clone() }));
+    let taken = VolumePart { node: "worker-3".into(), ..on_btrfs() };
+    let line = "volume takeover -y --accept-loss db";
+    let (ran, _manager) = run(&[with(Some(late.clone())), taking, taken], line);
+    assert_eq!((ran.code, ran.out.as_str()), (0, "db/1\n"), "{}", ran.err);
+    has(&ran.err, &["5 minutes old", "worker-3 is the home of db/1"]);
+    let (ran, _manager) = run(&[with(Some(late)), on_btrfs()], line);
+    assert!(ran.code == 1 && ran.err.contains("that node is back"), "{}", ran.err);
+}
+
+#[test]
+fn a_rollback_with_data_shows_its_plan_first() {
+    let asked = |manager: FakeManager| {
+        let sent = manager.sent::<RollBackDataRequest>();
+        sent.iter().map(|request| (request.version, request.dry_run)).collect::<Vec<_>>()
+    };
+    let (ran, manager) = run(&[on_btrfs()], "service rollback --with-data postgres");
+    has(&ran.err, &["revision 6", "before revision 7", "12 minutes are kept as db/1~7", "--yes"]);
+    assert_eq!(asked(manager), [(4, true)]);
+    let failed = VolumePart { restored: ended(TICKET, "no such snapshot"), ..on_btrfs() };
+    let (ran, manager) = run(&[failed], "service rollback --with-data -y postgres");
+    assert!(ran.code == 1 && ran.err.contains("no such snapshot"), "{}", ran.err);
+    assert_eq!(asked(manager), [(4, true), (4, false)]);
+}
