@@ -11,6 +11,7 @@
 //! *Assumes*: the worker repeats unanswered reports in its next session.
 //! *On failure*: the session ends and the worker opens another, here or elsewhere.
 
+mod answers;
 mod inbound;
 mod older;
 mod outbound;
@@ -29,6 +30,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
+use self::answers::{Answers, Footing};
 use self::inbound::Inbound;
 use self::outbound::Outbound;
 use super::Dispatch;
@@ -167,12 +169,13 @@ async fn serve(
     if who.standing(&dispatch.raft.view().state).is_ok() {
         dispatch.live_nodes.acknowledged(node, 0);
     }
-    Box::pin(catch_up(&dispatch.raft, who)).await?;
+    let footing = Footing::new(Box::pin(catch_up(&dispatch.raft, who)).await?);
     dispatch.live_nodes.acknowledged(node, 0);
     tracing::info!(node_id = %node, session_id = %TaskId(session), boot = who.boot, "session opened");
     let (reported, recorded) = watch::channel(0);
-    let inbound = Inbound::new(dispatch, who, session, description, reported, out.clone());
-    let outbound = Outbound::new(dispatch, who, mailbox.clone(), out, abilities);
+    let answers = Answers::new(dispatch, who, &footing, mailbox.clone());
+    let inbound = Inbound::new(dispatch, who, session, description, reported, answers, out.clone());
+    let outbound = Outbound::new(dispatch, who, mailbox.clone(), out, abilities, &footing);
     tokio::select! {
         ended = inbound.run(messages) => ended,
         ended = outbound.run(held, endpoints, recorded, requests) => ended,
@@ -181,12 +184,14 @@ async fn serve(
 }
 
 /// Waits until the state here is at least what any manager has sent this worker before, as far as a
-/// leader can be asked. The worker may also have joined through another manager just now.
-async fn catch_up(raft: &RaftNode, who: Who) -> Result<(), Failure> {
+/// leader can be asked. The worker may also have joined through another manager just now. Returns whether one
+/// answered.
+async fn catch_up(raft: &RaftNode, who: Who) -> Result<bool, Failure> {
     let asked = match timeout(CATCH_UP, store::read(raft, false)).await {
         Ok(asked) => asked,
         Err(_) => Err(Failure::new(Code::NoLeader, "no leader answered in time")),
     };
+    let is_current = asked.is_ok();
     let view = match asked {
         Ok(view) => view,
         // An unknown node proves nothing while this manager may be behind; and a worker that learns that it was
@@ -196,7 +201,7 @@ async fn catch_up(raft: &RaftNode, who: Who) -> Result<(), Failure> {
         }
     };
     who.standing(&view.state)?;
-    Ok(())
+    Ok(is_current)
 }
 
 /// A session's place in the table, and its requests, for as long as it lasts.

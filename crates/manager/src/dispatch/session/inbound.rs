@@ -2,7 +2,7 @@
 //! a heartbeat is never delayed.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant as Moment};
+use std::time::Duration;
 
 use cluster_model::ingress::IngressChange;
 use cluster_model::{Command, NodeDescription, NodeState, State};
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tonic::Streaming;
 
+use super::answers::Answers;
 use super::{Sender, Who};
 use crate::dispatch::{Dispatch, images, loads, reports, volumes};
 use crate::store;
@@ -48,8 +49,7 @@ pub(super) struct Inbound<'a> {
     reported: watch::Sender<u64>,
     /// For answers to heartbeats: one that finds no room is left out, the next counts for it too.
     out: Sender,
-    /// The newest heartbeat that is not answered yet, and when it was received.
-    unanswered: Option<(u64, Moment)>,
+    answers: Answers<'a>,
     /// How far the worker's date is behind the cluster's, judging by the report that arrived fastest.
     behind_ms: Option<i64>,
 }
@@ -61,6 +61,7 @@ impl<'a> Inbound<'a> {
         session: u64,
         description: NodeDescription,
         reported: watch::Sender<u64>,
+        answers: Answers<'a>,
         out: Sender,
     ) -> Self {
         Self {
@@ -73,7 +74,7 @@ impl<'a> Inbound<'a> {
             declaring: None,
             reported,
             out,
-            unanswered: None,
+            answers,
             behind_ms: None,
         }
     }
@@ -85,7 +86,6 @@ impl<'a> Inbound<'a> {
         tokio::pin!(silence);
         // In order: a number stands for all reports before it.
         let mut recorded: FuturesOrdered<Recorded> = FuturesOrdered::new();
-        let mut contact = self.dispatch.contact.watch();
         loop {
             tokio::select! {
                 message = messages.message() => match message {
@@ -104,16 +104,14 @@ impl<'a> Inbound<'a> {
                 Some(sequence) = recorded.next(), if !recorded.is_empty() => {
                     self.reported.send_replace(sequence?);
                 }
-                () = confirmed(&mut contact, self.unanswered) => {
-                    if let Some((sequence, _)) = self.unanswered.take() {
-                        let answer = Out::Heard(pb::Heard { sequence });
-                        // A worker that does not read has its next heartbeat answered.
-                        let _ = self.out.try_send(Ok(pb::ManagerMessage { item: Some(answer) }));
-                        // What is recorded but not acknowledged can go with it.
-                        self.reported.send_modify(|_| {});
-                    }
+                sequence = self.answers.next() => {
+                    let answer = Out::Heard(pb::Heard { sequence });
+                    // A worker that does not read has its next heartbeat answered.
+                    let _ = self.out.try_send(Ok(pb::ManagerMessage { item: Some(answer) }));
+                    // What is recorded but not acknowledged can go with it.
+                    self.reported.send_modify(|_| {});
                 }
-                () = finish(&mut self.declaring) => {}
+                () = finish(&mut self.declaring) => self.answers.reconsider(),
                 () = &mut silence => {
                     if silent_at <= Instant::now() {
                         return Err(Failure::new(Code::Stopping, "the worker went silent"));
@@ -183,7 +181,7 @@ impl<'a> Inbound<'a> {
             Some(In::Heartbeat(heartbeat)) => {
                 live_nodes.seen(node);
                 if heartbeat.sequence > 0 {
-                    self.unanswered = Some((heartbeat.sequence, Moment::now()));
+                    self.answers.received(heartbeat.sequence);
                 }
                 self.note_health(&heartbeat.trouble);
             }
@@ -269,18 +267,6 @@ fn behind(known: Option<i64>, sent_ms: Option<u64>, now_ms: u64) -> Option<i64> 
 fn in_cluster_time(at_ms: u64, behind_ms: Option<i64>) -> u64 {
     let wrong = behind_ms.filter(|behind_ms| behind_ms.unsigned_abs() > DATE_SLACK_MS);
     at_ms.saturating_add_signed(wrong.unwrap_or_default())
-}
-
-/// Resolves when this manager has been in contact with the leader since it received the heartbeat: a heartbeat that
-/// reaches only a cut-off manager does not count.
-async fn confirmed(contact: &mut watch::Receiver<Moment>, unanswered: Option<(u64, Moment)>) {
-    let in_touch = match unanswered {
-        Some((_, received)) => contact.wait_for(|last| *last >= received).await.is_ok(),
-        None => false,
-    };
-    if !in_touch {
-        std::future::pending().await
-    }
 }
 
 /// Sees a future through, if there is one.

@@ -17,6 +17,7 @@ use prost::Message as _;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::answers::Footing;
 use super::receipts::Receipts;
 use super::{Abilities, SEND_TIMEOUT, Sender, Who, older};
 use crate::dispatch::endpoints::Delta;
@@ -57,6 +58,7 @@ pub(super) struct Outbound<'a> {
     /// Specs the worker holds: those of tasks it knows.
     specs: HashSet<Revision>,
     abilities: Abilities,
+    footing: &'a Footing,
     /// It gets routes and the keys of their certificates.
     serves_routes: bool,
     /// On behalf of a worker that understands too little, to be recorded.
@@ -70,6 +72,7 @@ impl<'a> Outbound<'a> {
         mailbox: Arc<Mailbox>,
         out: Sender,
         abilities: Abilities,
+        footing: &'a Footing,
     ) -> Self {
         Self {
             dispatch,
@@ -88,6 +91,7 @@ impl<'a> Outbound<'a> {
             sent: BTreeMap::new(),
             specs: HashSet::new(),
             abilities,
+            footing,
             serves_routes: false,
             refusals: Vec::new(),
         }
@@ -135,6 +139,7 @@ impl<'a> Outbound<'a> {
     async fn begin(&mut self, held: Vec<u8>) -> Result<(), Failure> {
         let stopping = |_| Failure::new(Code::Stopping, "this manager is stopping");
         let _turn = self.dispatch.openings.acquire().await.map_err(stopping)?;
+        let is_current = self.footing.is_current();
         // Taken now: one that is kept keeps alive what changes after it.
         let view = self.dispatch.raft.view();
         self.welcome(&view.state).await?;
@@ -142,7 +147,9 @@ impl<'a> Outbound<'a> {
         self.trust(&view.state).await?;
         self.logins(&view.state).await?;
         self.full_set(&view, &held).await?;
-        self.volume_work(&view.state).await?;
+        if is_current {
+            self.volume_work(&view.state).await?;
+        }
         self.serves_routes = self.may_serve_routes(&view.state);
         self.all_endpoints().await?;
         // The worker does not know what was reached before this session.
@@ -235,6 +242,7 @@ impl<'a> Outbound<'a> {
         if self.volume_work.as_ref() == Some(&work) {
             return Ok(());
         }
+        self.footing.set_lease(work.ship.iter().any(|part| part.leased));
         self.volume_work = Some(work.clone());
         self.send(Out::VolumeWork(work)).await
     }
@@ -257,13 +265,15 @@ impl<'a> Outbound<'a> {
     /// Something of this node or of the cluster changed: sends what is new.
     async fn changed(&mut self) -> Result<(), Failure> {
         // Taken first and looked at second: what changes in between is looked at twice.
-        let dirty = self.mailbox.take_dirty();
+        let (dirty, is_current) = (self.mailbox.take_dirty(), self.footing.is_current());
         let view = self.dispatch.raft.view();
         self.who.standing(&view.state)?;
         self.managers(&view.state).await?;
         self.trust(&view.state).await?;
         self.logins(&view.state).await?;
-        self.volume_work(&view.state).await?;
+        if is_current {
+            self.volume_work(&view.state).await?;
+        }
         if self.serves_routes != self.may_serve_routes(&view.state) {
             self.serves_routes = !self.serves_routes;
             self.all_endpoints().await?;
