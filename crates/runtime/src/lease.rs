@@ -42,6 +42,7 @@ pub fn now_ms() -> u64 {
 
 /// Replaces the file in one step. Not synced: after a power cut nothing runs that it could matter for. Blocking.
 pub fn write(file: &Path, renewed_ms: u64) -> io::Result<()> {
+    file.parent().map_or(Ok(()), fs::create_dir_all)?;
     let temporary = file.with_file_name(".new");
     fs::write(&temporary, format!("{renewed_ms}\n"))?;
     fs::rename(&temporary, file)

@@ -6,13 +6,14 @@
 //!
 //! *On failure*: a restarted worker goes on from the moment on disk, which is at most a second older than the truth;
 //! one that finds none counts from its own start, and one that cannot read it considers itself cut off until the next
-//! acknowledgement. A worker that does not run at all ends nothing: its containers go on without it.
+//! acknowledgement. A worker that does not run at all ends nothing: only containers with a lease end without it
+//! ([`crate::volumes::lease`]).
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use nix::time::{ClockId, clock_gettime};
+use cluster_runtime::lease::now_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -22,14 +23,6 @@ use crate::node::durable;
 const KEEP_PERIOD_MS: u64 = 1000;
 /// Heartbeats on their way whose moments are remembered.
 const PENDING_MAX: usize = 64;
-
-/// Milliseconds since this machine booted, its sleep included.
-fn now_ms() -> u64 {
-    let whole = |value: i64| u64::try_from(value).unwrap_or(0);
-    // Every kernel that runs containers has this clock.
-    clock_gettime(ClockId::CLOCK_BOOTTIME)
-        .map_or(0, |now| whole(now.tv_sec()) * 1000 + whole(now.tv_nsec()) / 1_000_000)
-}
 
 /// Which boot `now_ms` counts from.
 fn boot_id() -> String {
@@ -171,6 +164,15 @@ pub struct Moment(u64);
 impl Moment {
     pub fn now() -> Self {
         Self(now_ms())
+    }
+
+    /// So long ago, or at the boot.
+    pub fn ago(ms: u64) -> Self {
+        Self(now_ms().saturating_sub(ms))
+    }
+
+    pub fn since_boot_ms(self) -> u64 {
+        self.0
     }
 
     /// How long ago that was.

@@ -12,6 +12,7 @@ pub mod file_systems;
 mod frames;
 pub mod holds;
 pub mod laid;
+pub mod lease;
 pub mod measuring;
 pub mod pipe;
 mod propagation;

@@ -34,9 +34,9 @@ impl GivenVolume {
     }
 
     pub fn from_pb(volume: pb::TaskVolume) -> Result<Self, String> {
-        let pb::TaskVolume { name, copy, written, alone, options, size_bytes, .. } = volume;
+        let pb::TaskVolume { name, copy, written, alone, options, size_bytes, btrfs } = volume;
         let copy = copy.map(copy_from_pb).transpose()?;
-        Ok(Self { name, copy, written, alone, options, size_bytes, btrfs: false })
+        Ok(Self { name, copy, written, alone, options, size_bytes, btrfs })
     }
 }
 

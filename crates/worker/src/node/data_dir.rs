@@ -138,6 +138,11 @@ impl DataDir {
         self.root.join("mounts/shared").join(name)
     }
 
+    /// A file for each copy with a lease, which shims read.
+    pub fn leases(&self) -> PathBuf {
+        self.memory.join("leases")
+    }
+
     /// Where other workers come in that bring data of volumes.
     pub fn worker_socket(&self) -> PathBuf {
         self.memory.join("data.sock")

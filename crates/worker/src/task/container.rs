@@ -98,6 +98,7 @@ pub fn build(
     spec.options.filled_later = wanted.options.files.iter().any(|using| using.writable);
     spec.options.attended = wanted.labels.contains_key(ATTENDED_LABEL);
     spec.options.open_stdin = wanted.labels.contains_key(OPEN_STDIN_LABEL);
+    spec.options.lease = volumes.leases.of_task(assignment);
     spec.read_only_root = wanted.read_only;
     spec.netns.clone_from(&attached.netns);
     spec.labels = wanted.labels.clone();

@@ -12,6 +12,7 @@ mod listening;
 mod looking;
 mod preparing;
 mod remarks;
+mod silence;
 mod wellbeing;
 
 use std::collections::BTreeMap;
@@ -268,7 +269,7 @@ impl Supervisor {
             }
         };
         let owner = self.network_owner.filter(|_| self.runs_on());
-        let stop_after_ms = if self.runs_on() { self.stop_after_ms() } else { 0 };
+        let (runs_on, silent) = (self.runs_on(), self.silent());
         let standing = async {
             match &mut self.probing {
                 Some(probing) if lives => probing.changed().await,
@@ -326,7 +327,7 @@ impl Supervisor {
                 true
             }
             // Looked at before the next step.
-            () = wellbeing::silent(&shared.contact, stop_after_ms) => true,
+            () = silent, if runs_on => true,
             () = over => {
                 self.facts.stopping = Stopping::Overdue;
                 self.deadline = None;
@@ -340,8 +341,10 @@ impl Supervisor {
         let shared = self.shared.clone();
         let mut session = shared.session.subscribe();
         let heard = shared.contact.news.notified();
-        tokio::pin!(heard);
+        let renewed = shared.volumes.leases.news.notified();
+        tokio::pin!(heard, renewed);
         heard.as_mut().enable();
+        renewed.as_mut().enable();
         // The confirmation may have come in between.
         if self.may_begin() {
             return true;
@@ -350,6 +353,7 @@ impl Supervisor {
             heard = session.changed() => heard.is_ok(),
             changed = self.wanted.changed() => changed.is_ok(),
             () = heard => true,
+            () = renewed => true,
         }
     }
 

@@ -18,6 +18,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::claims::Claims;
 use super::holds::Holds;
+use super::lease::Leases;
 use super::sized;
 use super::subvolumes::Subvolumes;
 use crate::assignments::copy_from_pb;
@@ -47,11 +48,13 @@ pub struct Volumes {
     pub news: Notify,
     pub holds: Holds,
     pub claims: Claims,
+    pub leases: Leases,
 }
 
 impl Volumes {
     pub fn new(node: Arc<Node>) -> Self {
         Self {
+            leases: Leases::load(node.data.leases()),
             node,
             wanted: watch::Sender::new(pb::VolumeWork::default()),
             done: Mutex::default(),
@@ -90,6 +93,7 @@ impl Done {
 impl Volumes {
     /// Takes the managers' list.
     pub fn follow(&self, work: pb::VolumeWork) {
+        self.leases.follow(&work);
         let mut done = lock(&self.done);
         done.discarded.retain(|copy| work.discard.contains(copy));
         let asked: BTreeSet<(u64, bool)> = work.send.iter().map(key).collect();

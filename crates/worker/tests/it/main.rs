@@ -6,6 +6,7 @@ mod cli;
 mod containers;
 mod door;
 mod ingress;
+mod lease;
 mod machine;
 mod manager;
 mod membership;

@@ -202,6 +202,7 @@ impl Agent {
     /// depends on it, and on another thread: the session must not wait for a disk.
     fn note_contact(&self, sent: Moment) {
         self.shared.contact.acknowledge(sent);
+        self.shared.volumes.leases.renew_all(sent);
         let matters = || self.table.tasks.values().any(|task| task.stop_after_ms > 0);
         if self.shared.contact.needs_saving() && matters() {
             let shared = self.shared.clone();

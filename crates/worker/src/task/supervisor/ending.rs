@@ -7,7 +7,6 @@ use cluster_runtime::Signal;
 use tokio::time::Instant;
 
 use super::Supervisor;
-use super::wellbeing::silent;
 use crate::node::disk;
 use crate::report::Urgency;
 use crate::secrets;
@@ -50,7 +49,7 @@ impl Supervisor {
                 () = tokio::time::sleep(WITHDRAWAL_MAX) => {
                     tracing::warn!(version, "balancers of other workers did not let go in time");
                 }
-                () = silent(&shared.contact, self.stop_after_ms()) => {}
+                () = self.silent() => {}
                 ended = node.parts.runtime.wait(&id) => return self.ended(ended).await,
             }
         }
@@ -64,7 +63,7 @@ impl Supervisor {
             self.facts.drained = true;
             return;
         };
-        let (node, shared) = (self.node.clone(), self.shared.clone());
+        let node = self.node.clone();
         let served = assignment.withdrawn > 0 && !assignment.target_ports.is_empty();
         if served || !assignment.spec.host_ports.is_empty() {
             let (patience, for_requests) = match assignment.spec.drain_timeout_ms {
@@ -83,7 +82,7 @@ impl Supervisor {
                 () = over => {
                     tracing::debug!(?patience, "connections are still open");
                 }
-                () = silent(&shared.contact, self.stop_after_ms()) => {}
+                () = self.silent() => {}
                 ended = node.parts.runtime.wait(&id) => return self.ended(ended).await,
             }
         }

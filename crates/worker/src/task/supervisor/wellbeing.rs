@@ -1,18 +1,12 @@
-//! While it runs: probes, and being cut off from all managers.
-
-use std::time::Duration;
+//! While it runs: probes, and what they make of the task.
 
 use cluster_daemon::date_ms;
 use cluster_model::{Observed, StatusReport};
 
 use super::Supervisor;
-use crate::contact::Contact;
 use crate::probe::{Machine, Patient, Plan, Probing, Standing};
 use crate::report::Urgency;
 use crate::task::machine::{Container, Stopping};
-
-/// A machine that slept is noticed within this: its clock for waiting slept too.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
 const UNHEALTHY: &str = "unhealthy";
 /// Of a task that goes on whatever its health check says.
@@ -150,53 +144,10 @@ impl Supervisor {
         self.node.boot << 32 | u64::from(self.changes)
     }
 
-    /// Managers may have given the slot to another node by now, or will soon.
-    pub(super) fn is_cut_off(&self) -> bool {
-        let after_ms = self.stop_after_ms();
-        after_ms > 0 && self.shared.contact.silence_ms() >= after_ms
-    }
-
-    pub(super) fn stop_after_ms(&self) -> u64 {
-        self.assignment.as_ref().map_or(0, |assignment| assignment.stop_after_ms)
-    }
-
     /// Only what runs is ended for a reason of this node, unless it is ending anyway; what is prepared is kept,
     /// see [`Self::may_begin`].
     pub(super) fn runs_on(&self) -> bool {
         let runs = self.facts.container == Container::Running && !self.facts.settled;
         runs && !self.facts.doomed && self.facts.stopping == Stopping::NotAsked
-    }
-
-    /// Ends a running container of a task that has been cut off from the managers for too long.
-    pub(super) async fn heed_silence(&mut self) {
-        if self.runs_on() && self.is_cut_off() {
-            let seconds = Duration::from_millis(self.stop_after_ms()).as_secs_f64();
-            let why = format!("stopped by itself: no manager heard this node for {seconds} s");
-            self.record.cut_off = true;
-            self.doom(why).await;
-        }
-    }
-
-    /// A task that ends by itself when it is cut off does not start while it may be: only what a
-    /// manager in touch says now counts.
-    pub(super) fn may_begin(&self) -> bool {
-        let session = *self.shared.session.borrow();
-        let in_touch = self.shared.contact.was_acknowledged() && !self.is_cut_off();
-        session.synced && (self.stop_after_ms() == 0 || (session.present && in_touch))
-    }
-}
-
-/// Resolves after so long without contact with a manager; never for 0.
-pub(super) async fn silent(contact: &Contact, after_ms: u64) {
-    if after_ms == 0 {
-        return std::future::pending().await;
-    }
-    loop {
-        let silence_ms = contact.silence_ms();
-        if silence_ms >= after_ms {
-            return;
-        }
-        let rest = Duration::from_millis(after_ms - silence_ms);
-        tokio::time::sleep(rest.min(LOOK_PERIOD)).await;
     }
 }
