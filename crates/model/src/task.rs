@@ -277,7 +277,9 @@ impl fmt::Display for Reason {
             Reason::Reschedule(Moved::ConstraintsNotMet) => {
                 "rescheduled: node no longer meets the constraints"
             }
-            Reason::Reschedule(Moved::Volume) => "rescheduled: its volume moves to another node",
+            Reason::Reschedule(Moved::Volume) => {
+                "rescheduled: its volume is moved, converted, restored or backed up"
+            }
             Reason::Update => "update",
             Reason::ServiceRemoved => "service removed",
             Reason::Reschedule(Moved::Preempted) => "preempted by a service of higher priority",

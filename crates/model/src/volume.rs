@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::mutants::{Mutant, is};
 
-use crate::id::{NodeId, TaskId};
+use crate::id::{NodeId, ServiceId, TaskId};
 use crate::service::Service;
 use crate::spec::{MountKind, TaskSpec};
 use crate::task::{Observed, Task};
@@ -129,6 +129,9 @@ pub struct Part {
     /// Its home was removed, and a second copy or backup may bring it back. `home` names no node then.
     #[serde(default, skip_serializing_if = "unset")]
     pub lost: bool,
+    /// It went back with this service. Until a task has it again, those of other revisions than the service's do not get it.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub rolled_back: Option<ServiceId>,
 }
 
 /// How a piece of work ended.
@@ -200,6 +203,7 @@ impl Part {
             restore: None,
             restored: None,
             lost: false,
+            rolled_back: None,
         }
     }
 

@@ -5,6 +5,8 @@ use cluster_model::service::RolloutState;
 use cluster_model::spec::Mode;
 use cluster_model::{Availability, Desired, Node, NodeState, Service, State, Task};
 
+use crate::volumes;
+
 /// No node is silent or drained, so nothing has to leave any.
 pub(crate) fn is_calm(state: &State) -> bool {
     state.all_nodes_take_tasks() || state.nodes().all(is_good)
@@ -46,5 +48,10 @@ pub(crate) fn is_at_rest(state: &State, service: &Service, calm: bool) -> bool {
     // What waits for a node may wait for its data to get to one.
     let waits = || state.tasks_of_service(service.id).any(|task| task.node.is_none());
     let moves = || state.transfers().next().is_some();
-    !(spec.is_some_and(|spec| spec.uses_volumes()) && (moves() || waits() || unbound()))
+    let closed = || {
+        let mut tasks = state.tasks_of_service(service.id);
+        state.has_had_protection()
+            && tasks.any(|task| volumes::closed(state, service, task).is_some())
+    };
+    !(spec.is_some_and(|spec| spec.uses_volumes()) && (moves() || waits() || unbound() || closed()))
 }

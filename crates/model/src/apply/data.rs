@@ -65,9 +65,14 @@ impl Step<'_> {
                 self.restore_as((name, spec), (volume, *part, from), *node, *ticket, at_ms)?;
             }
             DataChange::RollBack { id, version, to, parts, ticket } => {
-                let reply = self.roll_back_service(*id, *version, Some(*to), at_ms)?;
+                // The software may have gone back by itself.
+                let reply = match self.service_at(*id, *version)?.revision == *to {
+                    true => Reply::Service { id: *id, version: *version },
+                    false => self.roll_back_service(*id, *version, Some(*to), at_ms)?,
+                };
                 for (place, (at, number)) in (0..).zip(parts) {
                     self.roll_back_part(at, *number, ticket.wrapping_add(place), at_ms)?;
+                    self.edit_part(&at.volume, at.part, |part| part.rolled_back = Some(*id));
                 }
                 return Ok(reply);
             }

@@ -144,6 +144,10 @@ impl Step<'_> {
         }
         let mut back = service.clone();
         back.note(at_ms, format!("rolled back to revision {from}: {message}"));
+        if back.task_spec(from).is_some_and(|spec| self.state.uses_btrfs(spec)) {
+            let command = format!("clusterctl service rollback --with-data {}", back.spec.name);
+            back.note(at_ms, format!("its data stays as it is; `{command}` takes that back too"));
+        }
         self.move_to(&mut back, from, RolloutKind::Rollback, at_ms, message);
         let valid = validate::service(&back.spec).map_err(Refusal::Invalid);
         if let Err(refusal) = valid.and_then(|()| self.check_routed(&back, &back.spec)) {

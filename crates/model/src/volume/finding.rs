@@ -45,7 +45,14 @@ impl State {
 
     /// A volume of the task that it cannot have at present, because its data is on the way.
     pub fn closed_volume<'a>(&'a self, seeker: Seeker<'a>) -> Option<&'a str> {
-        self.parts_for(seeker).find(|(.., part)| part.is_closed()).map(|(volume, ..)| volume)
+        let is_left = |part: &Part| {
+            let service = part.rolled_back.filter(|id| *id == seeker.service);
+            service
+                .and_then(|id| self.service(id))
+                .is_some_and(|it| it.revision != seeker.task.revision)
+        };
+        let mut parts = self.parts_for(seeker);
+        parts.find(|(.., part)| part.is_closed() || is_left(part)).map(|(volume, ..)| volume)
     }
 
     /// The task would begin parts with a size there, for which the disk has no room beside those that are there.

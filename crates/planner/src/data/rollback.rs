@@ -2,7 +2,8 @@
 
 use cluster_model::volume::change::PartAt;
 use cluster_model::volume::restoring::Snapshot;
-use cluster_model::{Service, State};
+use cluster_model::volume::{Part, PartName};
+use cluster_model::{RolloutKind, Service, State};
 
 /// For each part that the service writes, the snapshot from when revision `to` had last had it; or why there is none.
 pub fn snapshots_to_go_back<'a>(
@@ -27,17 +28,11 @@ pub fn snapshots_to_go_back<'a>(
         let kept = state.volume(volume).ok_or_else(|| without(volume))?;
         for (part, kept) in &kept.parts {
             let at = PartAt { volume: volume.to_owned(), part: *part, epoch: kept.epoch };
-            let tasks = || kept.tasks.iter().filter_map(|id| state.task(*id));
-            let own = || tasks().filter(|task| task.service == service.id);
-            // The update has not reached its slot, so a snapshot of that revision is from an earlier one.
-            let is_untouched = own().any(|task| task.revision == to && task.has_started());
+            let is_beyond =
+                matches!(part, PartName::Slot(slot) if *slot > service.replicas().max(1));
             let is_it = |it: &&Snapshot| (it.service, it.of_revision) == (service.id, to);
-            let is_beyond = match part {
-                cluster_model::volume::PartName::Slot(slot) => *slot > service.replicas().max(1),
-                _ => false,
-            };
             match kept.snapshots.iter().rfind(is_it) {
-                _ if is_untouched || is_beyond => {}
+                _ if is_beyond || is_untouched(state, service, kept, to) => {}
                 Some(snapshot) => going.push((at, snapshot)),
                 None => return Err(without(&at.to_string())),
             }
@@ -49,4 +44,18 @@ pub fn snapshots_to_go_back<'a>(
         )),
         false => Ok(going),
     }
+}
+
+/// The update that is taken back has not reached the part, so a snapshot of revision `to` is from an earlier one.
+fn is_untouched(state: &State, service: &Service, part: &Part, to: u32) -> bool {
+    let mut snapshots = part.snapshots.iter().filter(|it| it.service == service.id);
+    if service.revision == to {
+        // The software is back already.
+        let rollback = service.rollout.as_ref().filter(|it| it.kind == RolloutKind::Rollback);
+        let last = snapshots.rfind(|it| it.of_revision == to);
+        return last.zip(rollback).is_none_or(|(last, it)| last.before_revision != it.from);
+    }
+    let mut tasks = part.tasks.iter().filter_map(|id| state.task(*id));
+    tasks.any(|task| (task.service, task.revision) == (service.id, to) && task.has_started())
+        || snapshots.next_back().is_some_and(|last| last.before_revision == to)
 }

@@ -16,6 +16,19 @@ pub(super) const NOWHERE: &str = "no suitable node";
 /// Of a task whose predecessor could not even start.
 pub(super) const HELD: &str = "waits before the next attempt";
 
+/// How a part whose home is away can come back.
+fn next_for_data(state: &State, part: &Part) -> Option<&'static str> {
+    Some(match &part.second {
+        _ if !state.is_away(part) => return None,
+        _ if part.restore.is_some() => "it is being restored",
+        Some(second) if second.takeover.is_some() => "its second copy is about to take over",
+        Some(second) if second.is_whole() => "`clusterctl volume takeover` goes on with its copy",
+        _ if part.backups.last.is_some() => "`clusterctl volume restore` brings a backup back",
+        _ if part.lost => "`clusterctl volume reset` begins anew",
+        _ => return None,
+    })
+}
+
 /// Counts what speaks against each node. Equal situations give equal texts.
 pub(super) fn nowhere(state: &State, seeker: Seeker<'_>, nodes: &[Candidate<'_>]) -> String {
     let unbound = without_leaving_data(state, seeker);
@@ -29,8 +42,11 @@ pub(super) fn nowhere(state: &State, seeker: Seeker<'_>, nodes: &[Candidate<'_>]
         None => "the node it is for was removed".to_owned(),
     });
     let volumes = state.volume_homes(seeker).map(|(volume, home)| {
+        let part = state.parts_for(seeker).find(|(name, ..)| *name == volume);
         let name = state.node(home).map_or("a removed node", |node| node.name.as_str());
-        format!("the data of volume {volume} is on {name}")
+        let next = part.and_then(|(.., part)| next_for_data(state, part));
+        let next = next.map(|next| format!(" ({next})")).unwrap_or_default();
+        format!("the data of volume {volume} is on {name}{next}")
     });
     let mut homes = state.volume_homes(seeker).map(|(_, home)| home);
     let first = homes.next();
@@ -188,7 +204,7 @@ impl<'a> Tally<'a> {
             Obstacle::Target => "not the one it is for".to_owned(),
             Obstacle::Volume => format!("{} the data of its volume", many("lacks", "lack")),
             Obstacle::VolumeMoves => {
-                format!("{} for data that is on its way", many("waits", "wait"))
+                format!("{} for data that is being copied or restored", many("waits", "wait"))
             }
             Obstacle::VolumeRoom => format!("{has} no room on the disk for its volume"),
             Obstacle::Older => format!(

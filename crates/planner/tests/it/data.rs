@@ -64,6 +64,12 @@ impl Disks {
         (!idle).then_some(Command::RecordVolumes { node, copied, discarded, at_ms })
     }
 
+    /// Data was put back or taken over, which these disks do not follow.
+    pub fn begin_anew(&mut self) {
+        self.copies.clear();
+        self.written.clear();
+    }
+
     /// An operator gave the data up.
     pub fn follow(&mut self, state: &State) {
         self.written.retain(|(id, part), _| {

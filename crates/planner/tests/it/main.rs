@@ -26,6 +26,7 @@ mod placement;
 mod placing;
 mod preemption;
 mod properties;
+mod protection;
 mod queue;
 mod replicated;
 mod restart;

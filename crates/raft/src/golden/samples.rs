@@ -1,6 +1,7 @@
 //! One value of each kind that is frozen, with every variant of what it is made of.
 
 pub(super) mod certificates;
+pub(super) mod data;
 mod plans;
 pub(super) mod queue;
 pub(super) mod routes;
@@ -33,7 +34,7 @@ const TASK: TaskId = TaskId(1000);
 const AT_MS: u64 = 1_700_000_000_000;
 
 /// Number of kinds that `kind` tells apart.
-pub(super) const KINDS: usize = 41;
+pub(super) const KINDS: usize = 42;
 
 /// A command's kind. A new one needs a number here and a sample below.
 pub(super) fn kind(command: &Command) -> usize {
@@ -151,6 +152,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     }
     let newer = volumes::commands().into_iter().chain(users::commands()).chain(queue::commands());
     let newer = newer.chain(routes::commands()).chain(certificates::commands());
+    let newer = newer.chain(data::commands());
     all.extend(newer.map(|(name, one)| (name.to_owned(), one)));
     for change in changes() {
         let name = format!("plan-{}", change_name(&change));

@@ -8,7 +8,7 @@ use crate::id::{NodeId, ServiceId, TaskId};
 use crate::ingress::{IngressChange, Route, Routing, Scaling, Tls};
 use crate::queue::{Condition, Dependency};
 use crate::spec::{Mode, PortSpec, ServiceSpec};
-use crate::state::{FORMAT, State};
+use crate::state::State;
 use crate::task::Desired;
 
 const API: ServiceId = ServiceId(2);
@@ -109,7 +109,7 @@ fn ports_80_and_443_are_published_or_serve_routes() {
 
     fixture.route(routing(&[]), |spec| spec.ports.push(PortSpec::new(80, 80))).unwrap();
     assert!(fixture.is_announced());
-    assert!(fixture.state.format() < FORMAT, "nothing of routes is left");
+    assert!(fixture.state.format() < 7, "nothing of routes is left");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_stored_state_has_its_routes_back() {
     let mut fixture = Fixture::routed();
     fixture.apply(write(api(), Vec::new(), routing(&["*.example.com/api"]))).unwrap();
     let read: State = postcard::from_bytes(&postcard::to_stdvec(&fixture.state).unwrap()).unwrap();
-    assert_eq!((read.format(), &read), (FORMAT, &fixture.state));
+    assert_eq!((read.format(), &read), (7, &fixture.state));
 }
 
 #[test]

@@ -37,7 +37,10 @@ impl Step<'_> {
                     let form = volume.spec.new_form();
                     volume.parts.insert(part, Part { form, ..Part::new(node, epoch) });
                 }
-                volume.parts.get_mut(&part).map(|part| part.tasks.insert(id));
+                if let Some(part) = volume.parts.get_mut(&part) {
+                    part.tasks.insert(id);
+                    part.rolled_back.take_if(|with| *with == service);
+                }
             });
         }
     }

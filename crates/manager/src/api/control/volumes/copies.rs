@@ -3,7 +3,7 @@
 use cluster_model::volume::change::{DataChange, PartAt};
 use cluster_model::volume::copies::Cause;
 use cluster_model::volume::restoring::{ASIDE_MS, AsideCause};
-use cluster_model::{Command, ServiceId, apply};
+use cluster_model::{Command, RolloutKind, ServiceId, apply};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::data::group::Groups;
 use cluster_planner::data::{parts_to_take_over, snapshots_to_go_back};
@@ -62,7 +62,10 @@ pub async fn roll_back_data(
     let service =
         view.state.service(id).ok_or_else(|| Failure::not_found("service", &request.id))?;
     let not_now = |why: String| Failure::new(Code::NotNow, why);
-    let to = Some(request.to).filter(|to| *to != 0).or(service.previous);
+    // After an automatic rollback there is none before, and only the data is left to go back.
+    let went_back = service.rollout.as_ref().filter(|it| it.kind == RolloutKind::Rollback);
+    let before = service.previous.or(went_back.map(|rollback| rollback.to));
+    let to = Some(request.to).filter(|to| *to != 0).or(before);
     let name = &service.spec.name;
     let to = to.ok_or_else(|| not_now(format!("service `{name}` has no earlier revision")))?;
     refuse_lost_volumes(&view.state, id, Some(to))?;

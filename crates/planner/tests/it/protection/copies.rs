@@ -1,0 +1,203 @@
+//! Where second copies go, and when they take over.
+
+use cluster_model::Availability;
+use cluster_model::spec::Disconnect;
+use cluster_model::volume::copies::{Cause, LEASE_OVER_MS};
+use cluster_model::volume::protection::Form;
+use cluster_model::volume::restoring::ASIDE_MS;
+
+use super::*;
+
+const LEASE_OVER_S: u64 = LEASE_OVER_MS / 1000;
+/// Until a node that was cut off is down, and a takeover ordered.
+const DOWN_S: u64 = 5;
+
+/// A running database whose volumes have current copies.
+fn copied_world(nodes: u64, volumes: &[&str]) -> World {
+    let mut world = World::with_nodes(nodes);
+    volumes.iter().for_each(|name| world.protected_volume(name, copied()));
+    world.create(DB.0, database(1, volumes));
+    world.protect(2);
+    volumes.iter().for_each(|name| world.ship(name, CopyState::Current));
+    world
+}
+
+fn lose_home(world: &mut World) -> NodeId {
+    let home = world.part("data").home;
+    world.cut_off(home);
+    world.protect(DOWN_S);
+    home
+}
+
+fn ready(world: &mut World, volume: &str, is_late: bool) {
+    let order = world.part(volume).takeover().expect("it is ordered").order;
+    world.disks.begin_anew();
+    world.change_part(volume, PartChange::Ready { order, is_late, error: None }).expect("taken");
+}
+
+fn order(world: &mut World, cause: Cause, accepts_loss: bool) -> Result<Reply, Refusal> {
+    world.change(DataChange::OrderTakeover { parts: vec![world.at("data")], cause, accepts_loss })
+}
+
+#[test]
+fn copies_of_one_task_share_a_node_in_another_zone() {
+    let mut world = World::with_nodes(4);
+    (1..=3).for_each(|node| world.label(NodeId(node), "zone", "a"));
+    world.availability(NodeId(4), Availability::Pause);
+    world.protected_volume("data", copied());
+    world.protected_volume("log", copied());
+    world.create(DB.0, database(1, &["data", "log"]));
+    world.settle();
+    world.availability(NodeId(4), Availability::Active);
+    world.protect(1);
+    assert_eq!([world.second("data").node, world.second("log").node], [NodeId(4); 2]);
+}
+
+#[test]
+fn a_copy_takes_over_after_both_waits_and_the_old_home_follows_it() {
+    let mut world = copied_world(4, &["data"]);
+    let (other, epoch) = (world.second("data").node, world.part("data").epoch);
+    let home = lose_home(&mut world);
+    ready(&mut world, "data", false);
+    world.protect(LEASE_OVER_S - DOWN_S);
+    assert_eq!((world.part("data").home, world.runs_on()), (home, None), "the lease may last");
+    world.protect(DOWN_S);
+    assert_eq!(world.runs_on(), Some(other));
+    let (part, second) = (world.part("data"), world.second("data"));
+    assert!(epoch < part.epoch && part.epoch < second.epoch);
+    assert_eq!((second.node, &second.continues[..]), (home, &[epoch][..]));
+    assert_eq!(second.sets_aside, part.asides[0].number);
+
+    // It stays away: another node gets the copy, and what the old home wrote is kept all the same.
+    world.protect(11 * 60);
+    assert_ne!(world.second("data").node, home);
+    assert_eq!(world.state.discards().count(), 0);
+    world.advance(ASIDE_MS);
+    world.protect(1);
+    assert!(world.state.discards().any(|(node, copy)| (node, copy.epoch) == (home, epoch)));
+}
+
+#[test]
+fn nothing_is_taken_over_before_the_other_node_has_waited() {
+    let mut world = copied_world(3, &["data"]);
+    let home = lose_home(&mut world);
+    world.protect(10 * LEASE_OVER_S);
+    assert_eq!(world.part("data").home, home);
+}
+
+#[test]
+fn a_home_that_was_back_for_a_moment_is_waited_for_anew() {
+    let mut world = copied_world(3, &["data"]);
+    let home = lose_home(&mut world);
+    let first = world.part("data").takeover().expect("ordered").order;
+    ready(&mut world, "data", false);
+    world.advance(LEASE_OVER_MS);
+    world.join(home, 1024 * MIB);
+    world.cut_off(home);
+    world.advance(DOWN_S * 1000);
+    let parts = vec![world.at("data")];
+    world.change(DataChange::TakeOver { parts, order: first, ticket: 1 }).expect_err("it ran");
+    world.protect(2);
+    assert!(world.part("data").takeover().is_some_and(|it| it.order > first && !it.ready));
+}
+
+#[test]
+fn a_late_copy_waits_for_a_user_whoever_knows_that_it_is_late() {
+    for managers_know in [true, false] {
+        let mut world = copied_world(3, &["data"]);
+        if managers_know {
+            world.ship("data", CopyState::Late { as_of_ms: Some(1) });
+        }
+        let home = lose_home(&mut world);
+        if !managers_know {
+            ready(&mut world, "data", true);
+        }
+        world.protect(2 * LEASE_OVER_S);
+        assert_eq!((world.part("data").home, world.part("data").takeover()), (home, None));
+        let refusal = order(&mut world, Cause::Off, false).expect_err("late").to_string();
+        assert!(refusal.contains("--accept-loss"), "{refusal}");
+        order(&mut world, Cause::Off, true).expect("accepted");
+        ready(&mut world, "data", true);
+        world.protect(1);
+        assert_ne!(world.part("data").home, home, "nobody waits for a home that is off");
+    }
+}
+
+#[test]
+fn volumes_of_one_task_are_taken_over_together_or_not_at_all() {
+    let mut world = copied_world(3, &["data", "log"]);
+    let home = lose_home(&mut world);
+    ready(&mut world, "data", false);
+    world.protect(2 * LEASE_OVER_S);
+    assert_eq!(world.part("data").home, home);
+    ready(&mut world, "log", true);
+    world.protect(2);
+    assert_eq!((world.part("data").home, world.part("data").takeover()), (home, None));
+}
+
+#[test]
+fn a_service_that_waits_has_no_lease_and_so_no_takeover_by_itself() {
+    let mut world = copied_world(3, &["data"]);
+    world.update(DB, |spec| spec.disconnect = Disconnect::Wait);
+    world.protect(1);
+    assert!(!world.second("data").leased);
+    world.ship("data", CopyState::Current);
+    lose_home(&mut world);
+    // Its worker never hears of this.
+    world.update(DB, |spec| spec.disconnect = Disconnect::Replace);
+    world.protect(2);
+    assert_eq!(world.part("data").takeover(), None);
+    let refusal = order(&mut world, Cause::Down, true).expect_err("unleased").to_string();
+    assert!(refusal.contains("--home-is-off"), "{refusal}");
+}
+
+#[test]
+fn a_drain_sends_the_part_to_its_copy_and_finds_another_place_for_that() {
+    let mut world = copied_world(5, &["data"]);
+    let (home, second) = (world.part("data").home, world.second("data").clone());
+    world.availability(home, Availability::Drain);
+    world.protect(3);
+    assert_eq!((world.runs_on(), world.part("data").epoch), (Some(second.node), second.epoch));
+    assert!(![home, second.node].contains(&world.second("data").node));
+}
+
+#[test]
+fn a_move_that_fails_leaves_the_copy_that_it_went_to() {
+    let mut world = copied_world(2, &["data"]);
+    let second = world.second("data").clone();
+    world.disks.cut_off = true;
+    let (volume, to, at_ms) = ("data".to_owned(), Some(second.node), world.now_ms);
+    world.apply(Command::MovePart { volume, part: FIRST, to, ticket: 9, at_ms }).expect("begun");
+    world.protect(1);
+    assert!(world.part("data").trouble.is_some());
+    assert_eq!((world.second("data"), world.state.discards().count()), (&second, 0));
+}
+
+#[test]
+fn a_removed_home_leaves_a_lost_part_that_its_copy_takes_over() {
+    let mut world = copied_world(3, &["data"]);
+    let (id, other) = (world.part("data").home, world.second("data").node);
+    world.apply(Command::RemoveNode { id, force: true, at_ms: world.now_ms }).expect("removed");
+    world.protect(2);
+    assert_eq!((world.part("data").lost, world.runs_on()), (true, None));
+    ready(&mut world, "data", false);
+    world.protect(LEASE_OVER_S);
+    assert_eq!(world.runs_on(), Some(other));
+}
+
+#[test]
+fn a_folder_is_converted_only_when_asked_and_keeps_its_writes() {
+    let mut world = World::with_nodes(2);
+    world.create_volume("data");
+    world.create(DB.0, database(1, &["data"]));
+    world.protect(3);
+    assert!(!world.state.has_had_protection());
+    let before = world.part("data").clone();
+    let spec = VolumeSpec { protection: copied(), ..VolumeSpec::default() }.with_size();
+    world.apply(Command::UpdateVolume { name: "data".into(), spec }).expect("updated");
+    assert_eq!(world.part("data").form, Some(Form::Folder), "it has no image yet");
+    world.protect(3);
+    let part = world.part("data");
+    assert!(part.is_btrfs() && part.epoch > before.epoch && part.second.is_some());
+    assert_eq!(world.runs_on(), Some(before.home));
+}

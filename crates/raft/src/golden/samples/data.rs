@@ -1,0 +1,191 @@
+//! Second copies, snapshots, backups and restores.
+
+use std::sync::Arc;
+
+use cluster_model::cluster::Secret;
+use cluster_model::command::Command;
+use cluster_model::understanding::KNOWS_COPIES;
+use cluster_model::volume::backups::{Backup, Method, Run, Work};
+use cluster_model::volume::change::{DataChange, Earlier, PartAt, PartChange};
+use cluster_model::volume::copies::{Cause, CopyState};
+use cluster_model::volume::moving::{Copied, Source};
+use cluster_model::volume::protection::Protection;
+use cluster_model::volume::restoring::Snapshot;
+use cluster_model::volume::{PartName, VolumeSpec};
+use cluster_model::{Change, NodeDescription, NodeId, State};
+
+use super::{AT_MS, SERVICE, TASK};
+
+const FIRST_INDEX: u64 = 900;
+const HOME: NodeId = NodeId(901);
+const OTHER: NodeId = NodeId(902);
+const FIRST: PartName = PartName::Slot(1);
+/// The index at which the takeover is ordered.
+const ORDER: u64 = 917;
+
+fn spec() -> Box<VolumeSpec> {
+    let protection = Protection {
+        second_copy: true,
+        max_loss_ms: 9_000,
+        snapshots: Some(2),
+        backup_every_ms: 60_000,
+        backup_keep: Some("3,7d,4w".parse().unwrap()),
+        backup_command: "dump".into(),
+        restore_command: "read".into(),
+        backup_stop: false,
+    };
+    Box::new(VolumeSpec { size_bytes: 1 << 30, protection, ..VolumeSpec::default() })
+}
+
+fn data(change: DataChange) -> Command {
+    Command::ChangeData { change, at_ms: AT_MS }
+}
+
+fn at(epoch: u64) -> PartAt {
+    PartAt { volume: "kept".into(), part: FIRST, epoch }
+}
+
+fn part(epoch: u64, change: PartChange) -> Command {
+    data(DataChange::Part { at: at(epoch), change })
+}
+
+fn run(work: Work) -> Run {
+    Run { ticket: 3, work, node: HOME, begun_at_ms: AT_MS, task: Some(TASK), stops: true }
+}
+
+fn copied(last: bool) -> Command {
+    let copied = vec![Copied { ticket: 1, last, error: None }];
+    Command::RecordVolumes { node: HOME, copied, discarded: Vec::new(), at_ms: AT_MS }
+}
+
+/// In an order in which each is accepted.
+fn story() -> Vec<(&'static str, Command)> {
+    let mut description = NodeDescription { healthy: true, ..NodeDescription::default() };
+    description.set_understands(KNOWS_COPIES);
+    let register = |id, name: &str| Command::RegisterNode { id, name: name.into(), at_ms: AT_MS };
+    let ready =
+        |id| Command::NodeReady { id, description: Box::new(description.clone()), at_ms: AT_MS };
+    let (backup_to, key) = (Some("/backups".into()), Secret::new("key".into()));
+    let (backup_credentials, second_copy) = (Some(String::new()), Some(true));
+    let source = Source { node: HOME, path: "/srv/db".into() };
+    let backup = Backup { id: "00ff00ff".into(), at_ms: 0, bytes: 7, method: Method::InUse };
+    let snapshot =
+        Snapshot { number: 8, at_ms: AT_MS, service: SERVICE, of_revision: 1, before_revision: 2 };
+    let (state, trouble) = (CopyState::Current, Some("slow".into()));
+    let down =
+        Change::NodeDown { node: HOME, version: FIRST_INDEX + 1, message: Arc::from("silent") };
+    let (name, volume) = ("trial".into(), "kept".into());
+    let from = Earlier::Backup { id: "00ff00ff".into(), command: String::new() };
+    vec![
+        ("", register(HOME, "home")),
+        ("", ready(HOME)),
+        ("", register(OTHER, "other")),
+        ("", ready(OTHER)),
+        (
+            "data-settings",
+            data(DataChange::Settings { backup_to, backup_credentials, second_copy, key }),
+        ),
+        (
+            "data-state-backed-up",
+            data(DataChange::StateBackedUp { target: "/backups".into(), error: None }),
+        ),
+        (
+            "data-import-live",
+            data(DataChange::ImportLive { name: "kept".into(), spec: spec(), source, ticket: 1 }),
+        ),
+        ("", copied(false)),
+        ("data-finish-import", data(DataChange::FinishImport { name: "kept".into() })),
+        ("", copied(true)),
+        (
+            "data-place-second",
+            part(1, PartChange::PlaceSecond { node: OTHER, leased: true, ticket: 2 }),
+        ),
+        (
+            "data-shipped",
+            part(1, PartChange::Shipped { ticket: 2, state, trouble, home_failed: false }),
+        ),
+        ("data-snapshots", part(1, PartChange::Snapshots { kept: vec![snapshot], for_room: true })),
+        ("data-begin-run", part(1, PartChange::BeginRun { run: run(Work::Backup), after: None })),
+        (
+            "data-finished",
+            part(1, PartChange::Finished { ticket: 3, error: None, backup: Some(backup) }),
+        ),
+        (
+            "data-restore-as",
+            data(DataChange::RestoreAs {
+                name,
+                spec: spec(),
+                volume,
+                part: FIRST,
+                from,
+                node: OTHER,
+                ticket: 4,
+            }),
+        ),
+        ("", Command::Plan { at_ms: AT_MS, changes: vec![down] }),
+        (
+            "data-order-takeover",
+            data(DataChange::OrderTakeover {
+                parts: vec![at(1)],
+                cause: Cause::Down,
+                accepts_loss: true,
+            }),
+        ),
+        ("data-ready", part(1, PartChange::Ready { order: ORDER, is_late: true, error: None })),
+        (
+            "data-take-over",
+            data(DataChange::TakeOver { parts: vec![at(1)], order: ORDER, ticket: 5 }),
+        ),
+        (
+            "data-restore",
+            part(
+                2,
+                PartChange::Restore {
+                    from: Earlier::Snapshot(8),
+                    node: None,
+                    home_is_off: false,
+                    ticket: 6,
+                },
+            ),
+        ),
+    ]
+}
+
+pub fn commands() -> Vec<(&'static str, Command)> {
+    let (state, parts) = (CopyState::Late { as_of_ms: Some(AT_MS) }, vec![(at(1), 8)]);
+    let (from, node) = (Earlier::Aside(3), Some(HOME));
+    let others = [
+        ("update-protected-volume", Command::UpdateVolume { name: "kept".into(), spec: *spec() }),
+        ("data-convert", part(1, PartChange::Convert { ticket: 7 })),
+        ("data-drop-second", part(1, PartChange::DropSecond)),
+        (
+            "data-late",
+            part(1, PartChange::Shipped { ticket: 2, state, trouble: None, home_failed: true }),
+        ),
+        ("data-call-off", part(1, PartChange::CallOffTakeover { order: ORDER })),
+        ("data-drop-aside", part(1, PartChange::DropAside { number: 3 })),
+        ("data-verify", part(1, PartChange::BeginRun { run: run(Work::Verify), after: Some(3) })),
+        (
+            "data-restore-aside",
+            part(1, PartChange::Restore { from, node, home_is_off: true, ticket: 6 }),
+        ),
+        ("data-try-restore", part(1, PartChange::TryRestore { node: HOME, ticket: 7 })),
+        (
+            "data-roll-back",
+            data(DataChange::RollBack { id: SERVICE, version: 9, to: 1, parts, ticket: 7 }),
+        ),
+        ("data-lose-machines", data(DataChange::LoseMachines)),
+    ];
+    story().into_iter().filter(|(name, _)| !name.is_empty()).chain(others).collect()
+}
+
+/// The state of the seventh format, and a part that was taken over and is being restored.
+pub fn state() -> State {
+    let mut state = super::certificates::state();
+    for (index, (name, command)) in (FIRST_INDEX..).zip(story()) {
+        let outcome = cluster_model::apply(&mut state, index, &command);
+        outcome.reply.unwrap_or_else(|refusal| panic!("{index} {name}: {refusal}"));
+    }
+    assert_eq!(state.volume("kept").unwrap().parts[&FIRST].home, OTHER);
+    state
+}
