@@ -1,0 +1,123 @@
+//! What went wrong, read from restic's words: before release 0.17 every failure has exit code 1.
+
+use std::io;
+use std::time::Duration;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{program} is not installed: install the package {package}")]
+    NotInstalled { program: &'static str, package: &'static str },
+    #[error("there are no backups at {address}")]
+    Missing { address: String },
+    #[error(
+        "the key does not open the backups at {address}: they are another cluster's, and each cluster needs a target \
+         of its own"
+    )]
+    WrongPassword { address: String },
+    #[error("{address} cannot be reached: {said}")]
+    Unreachable { address: String, said: String },
+    #[error("access to {address} is denied: {said}")]
+    Denied { address: String, said: String },
+    #[error("there is no room left: {said}")]
+    Full { said: String },
+    #[error(
+        "another restic works on {address}; the lock of one that died ends after 30 minutes: {said}"
+    )]
+    Locked { address: String, said: String },
+    #[error("restic made no progress with {address} for {} s{said}", time.as_secs())]
+    Stalled { address: String, time: Duration, said: String },
+    #[error("restic failed: {said}")]
+    Failed { said: String },
+    /// The other end of a stream, in its own words.
+    #[error("{0}")]
+    Stream(String),
+    #[error("{action}")]
+    Io {
+        action: &'static str,
+        #[source]
+        source: io::Error,
+    },
+}
+
+const FULL: [&str; 5] =
+    ["no space left", "quota exceeded", "quotaexceeded", "storage full", "minimum free drive"];
+const DENIED: [&str; 8] = [
+    "access denied",
+    "permission denied",
+    "read-only file system",
+    "host key verification failed",
+    "access key id",
+    "signature we calculated",
+    "forbidden",
+    "token has expired",
+];
+const UNREACHABLE: [&str; 9] = [
+    "dial tcp",
+    "connection refused",
+    "connection reset",
+    "connection lost",
+    "timed out",
+    "timeout",
+    "could not resolve",
+    "x509:",
+    "unable to start the sftp session",
+];
+const MISSING: [&str; 4] =
+    ["does not exist", "no such file or directory", "nosuchbucket", "nosuchkey"];
+
+impl Error {
+    pub(crate) fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io { action, source }
+    }
+
+    /// From what restic said before it failed.
+    pub(crate) fn of(address: &str, said: String) -> Self {
+        // A volume may be called `timeout`.
+        let lower = said.replace(address, "").to_lowercase();
+        let address = address.to_owned();
+        let has = |words: &[&str]| words.iter().any(|words| lower.contains(words));
+        if has(&["wrong password"]) {
+            Self::WrongPassword { address }
+        } else if has(&["already locked"]) {
+            Self::Locked { address, said }
+        } else if has(&["ssh: not found"]) {
+            Self::NotInstalled { program: "ssh", package: "openssh-client" }
+        } else if has(&FULL) {
+            Self::Full { said }
+        } else if has(&DENIED) {
+            Self::Denied { address, said }
+        } else if has(&UNREACHABLE) {
+            Self::Unreachable { address, said }
+        } else if has(&["unable to open config file", "stat(<config/>)"]) && has(&MISSING) {
+            Self::Missing { address }
+        } else {
+            Self::Failed { said }
+        }
+    }
+
+    /// The repository may be readable all the same.
+    pub(crate) fn is_of_locking(&self) -> bool {
+        match self {
+            Self::Locked { .. } => true,
+            Self::Full { said } | Self::Denied { said, .. } | Self::Failed { said } => {
+                said.contains("<lock/") || said.contains("unable to create lock")
+            }
+            _ => false,
+        }
+    }
+}
+
+/// restic would try again for up to a quarter of an hour.
+pub(crate) fn is_hopeless(line: &str) -> bool {
+    let line = line.to_lowercase();
+    is_retry(&line) && FULL.iter().chain(&DENIED).any(|words| line.contains(words))
+}
+
+/// Of the first request to a target. Newer releases also try again where the bucket is not there.
+pub(crate) fn is_first_retry(line: &str) -> bool {
+    is_retry(line) && line.contains("<config/>")
+}
+
+fn is_retry(line: &str) -> bool {
+    line.contains("returned error, retrying")
+}

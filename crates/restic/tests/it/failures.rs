@@ -1,0 +1,80 @@
+//! What goes wrong is named, and leaves no snapshot.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use cluster_restic::{Error, Keep, Repository};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, unshare};
+use tokio::io::{AsyncReadExt as _, repeat};
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+
+use crate::servers::KEYS;
+use crate::{LABEL, at, dumped, made};
+
+#[tokio::test]
+async fn a_missing_program_a_missing_repository_and_another_key_are_told_apart() {
+    let folder = tempfile::tempdir().unwrap();
+    let nowhere = at(folder.path().join("nowhere").to_str().unwrap(), "");
+    assert!(matches!(nowhere.snapshots().await, Err(Error::Missing { .. })));
+    let without = nowhere.with_program(folder.path().join("restic"));
+    assert!(matches!(without.open().await, Err(Error::NotInstalled { .. })));
+    let others = Repository::new(made(folder.path()).await.target().clone(), "another");
+    assert!(matches!(others.open().await, Err(Error::WrongPassword { .. })));
+}
+
+#[tokio::test]
+async fn a_stream_that_fails_is_empty_or_is_given_up_leaves_no_snapshot_and_no_lasting_lock() {
+    let folder = tempfile::tempdir().unwrap();
+    let repository = made(folder.path()).await;
+    // More than a pipe holds: restic has begun to read, and so has its lock.
+    let rows = || repeat(b'x').take(1 << 20);
+    let failed = repository.store_stream(LABEL, "dump", rows(), async { Err("code 1".into()) });
+    assert_eq!(failed.await.unwrap_err().to_string(), "code 1");
+    let empty = repository.store_stream(LABEL, "dump", &b""[..], async { Ok(()) }).await;
+    assert!(matches!(empty, Err(Error::Stream(_))), "{empty:?}");
+    let (read, is_read) = oneshot::channel();
+    let endless = async {
+        read.send(()).unwrap();
+        std::future::pending().await
+    };
+    tokio::select! {
+        ended = repository.store_stream(LABEL, "dump", rows(), endless) => panic!("{ended:?}"),
+        _ = is_read => {}
+    }
+    assert_eq!(locks(folder.path()), 1);
+    repository.forget("db-1", Keep { last: 1, ..Keep::default() }).await.unwrap();
+    assert_eq!((locks(folder.path()), repository.snapshots().await.unwrap()), (0, Vec::new()));
+}
+
+fn locks(folder: &Path) -> usize {
+    fs::read_dir(folder.join("repository/locks")).unwrap().count()
+}
+
+#[tokio::test]
+async fn a_full_target_is_named_and_can_still_be_read() {
+    let none = None::<&str>;
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let disk = folder.path().join("repository");
+    fs::create_dir(&disk).unwrap();
+    mount(Some("small"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=1m")).unwrap();
+    let repository = made(folder.path()).await;
+    let id = repository.store_bytes(LABEL, "dump", b"rows").await.unwrap();
+    fs::write(disk.join("ballast"), vec![1; 1 << 20]).unwrap_err();
+    let more = repository.store_bytes(LABEL, "dump", b"more").await;
+    assert!(matches!(more, Err(Error::Full { .. })), "{more:?}");
+    assert_eq!(dumped(&repository, &id).await, b"rows");
+    umount2(&disk, MntFlags::MNT_DETACH).unwrap();
+}
+
+#[tokio::test]
+async fn a_server_that_never_answers_is_given_up() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = format!("s3:http://{}/bucket", silent.local_addr().unwrap());
+    let opened = at(&address, KEYS).with_patience(Duration::from_secs(1)).open().await;
+    assert!(matches!(opened, Err(Error::Stalled { .. })), "{opened:?}");
+}
