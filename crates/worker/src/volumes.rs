@@ -4,6 +4,7 @@
 //! is sent, taken in and thrown away the managers say ([`work`]); nothing here ends data by itself.
 
 mod age;
+pub mod backup;
 pub mod btrfs;
 pub mod claims;
 mod elsewhere;

@@ -219,6 +219,7 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
     let Worker { node, volumes, session, kept_images, .. } = &worker;
     scope.spawn("volumes", OnError::Log, volumes::work::run(volumes.clone(), carrier));
     scope.spawn("data", OnError::Log, volumes::receiving::run(volumes.clone()));
+    scope.spawn("backups", OnError::Log, volumes::backup::run(volumes.clone()));
     let room = keep_room(node.clone(), kept_images.clone(), args.image_disk_limit);
     scope.spawn("images", OnError::Log, room);
     scope.spawn("disk", OnError::Log, {

@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 
 use crate::images::{Logins, in_use, keep, reason};
 use crate::node::{Node, StoreAccess};
+use crate::volumes::backup;
 use crate::volumes::measuring::measure;
 
 /// Requests that are worked on at once; others wait.
@@ -68,12 +69,15 @@ async fn handle(
         let parts = measured.map_err(|error| chain(&error))?;
         return Ok(pb::ImageReply { parts, ..pb::ImageReply::default() });
     }
+    if let Some(Ask::ListBackups(repository)) = &request.ask {
+        let backups = Box::pin(backup::list(node, repository)).await?;
+        return Ok(pb::ImageReply { backups, ..pb::ImageReply::default() });
+    }
     let refused = |error: cluster_image::Error| chain(&error);
     let nothing = || "this worker has no image store".to_owned();
     let StoreAccess { store, registries } = node.parts.images.stored().ok_or_else(nothing)?;
     let mut reply = pb::ImageReply::default();
     match request.ask {
-        Some(Ask::ListBackups(_)) => return Err("this worker makes no backups".to_owned()),
         Some(Ask::Resolve(image)) => {
             let reference: Reference = image.parse().map_err(refused)?;
             let logins = Logins::default();
@@ -147,7 +151,7 @@ async fn handle(
             let names = loaded.map_err(refused)?.into_iter().flat_map(|image| image.names);
             reply.names = names.map(|name| name.to_string()).collect();
         }
-        Some(Ask::Measure(_)) | None => {
+        Some(Ask::Measure(_) | Ask::ListBackups(_)) | None => {
             return Err("this worker is too old for what was asked".to_owned());
         }
     }

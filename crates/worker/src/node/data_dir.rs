@@ -16,6 +16,7 @@
 //! | `containers/` | what the runtime keeps of containers, their output included |
 //! | `tasks/<id>/` | how far a task came, and its `/etc/hosts` and the like |
 //! | `parts/<volume>/<part>-<epoch>/` | copies of volumes' parts, removed when the managers name them |
+//! | `backups/` | restic's cache, trial restores, and how far restores came |
 //! | `mounts/<task>/<volume>/` | volumes that come from elsewhere, and folders of volumes that are mounted alone |
 //! | `mounts/shared/<volume>/` | volumes in memory, for as long as a container has them |
 //! | `volumes/<name>/` | volumes as earlier releases made them; never removed by the worker |
@@ -125,6 +126,10 @@ impl DataDir {
         let PartCopy { volume_id, part, epoch, volume } = copy;
         let volume = format!("{volume}-{volume_id}");
         self.parts().join(volume).join(format!("{part}-{epoch}"))
+    }
+
+    pub fn backups(&self) -> PathBuf {
+        self.root.join("backups")
     }
 
     /// Where volumes are mounted for a task.

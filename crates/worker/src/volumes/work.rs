@@ -79,6 +79,8 @@ struct Done {
     /// Tickets of parts that the other node has but for the last changes, the newest last. While tasks of such a
     /// part end nobody asks for it.
     begun: VecDeque<u64>,
+    /// Backups, checks and restores, by their tickets.
+    finished: BTreeMap<u64, pb::FinishedWork>,
 }
 
 impl Done {
@@ -98,6 +100,7 @@ impl Volumes {
         done.discarded.retain(|copy| work.discard.contains(copy));
         let asked: BTreeSet<(u64, bool)> = work.send.iter().map(key).collect();
         done.sent.retain(|key, _| asked.contains(key));
+        done.finished.retain(|ticket, _| names(&work, *ticket));
         drop(done);
         self.wanted.send_replace(work);
         self.news.notify_one();
@@ -113,9 +116,22 @@ impl Volumes {
         let report = pb::VolumeReport {
             copied: copied.collect(),
             discarded: done.discarded.clone(),
+            finished: done.finished.values().cloned().collect(),
             ..Default::default()
         };
         (report != pb::VolumeReport::default()).then_some(report)
+    }
+
+    /// It is reported for as long as the managers name its ticket.
+    pub fn finish(&self, finished: pb::FinishedWork) {
+        if names(&self.wanted.borrow(), finished.ticket) {
+            lock(&self.done).finished.insert(finished.ticket, finished);
+            self.news.notify_one();
+        }
+    }
+
+    pub fn is_finished(&self, ticket: u64) -> bool {
+        lock(&self.done).finished.contains_key(&ticket)
     }
 
     /// Whether the other node has an earlier copy of this.
@@ -126,6 +142,12 @@ impl Volumes {
     fn is_done(&self, item: &pb::SendPart) -> bool {
         lock(&self.done).sent.contains_key(&key(item))
     }
+}
+
+/// Whether a backup, check or restore has this ticket.
+pub fn names(work: &pb::VolumeWork, ticket: u64) -> bool {
+    work.back_up.iter().any(|item| item.ticket == ticket)
+        || work.restore.iter().any(|item| item.ticket == ticket)
 }
 
 fn key(item: &pb::SendPart) -> (u64, bool) {

@@ -16,9 +16,10 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_runtime::contract::{Bench, EmbeddedBench};
 use cluster_runtime::{Backend, ExecSpec, Runtime};
+use cluster_worker::node::data_dir::DataDir;
 use cluster_worker::node::host::{Bridged, Meshed};
-use cluster_worker::node::{Images, Parts};
-use cluster_worker::volumes::file_systems::plain::PlainFolders;
+use cluster_worker::node::{Images, Node, Parts};
+use cluster_worker::volumes::sized::ImageFiles;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use tokio::sync::watch;
@@ -121,7 +122,7 @@ impl Machine {
             images: image.clone(),
             network: Arc::new(Bridged(bridge)),
             balancers: Arc::new(Meshed(mesh.clone())),
-            file_systems: Arc::new(PlainFolders),
+            file_systems: Arc::new(ImageFiles::new(DataDir::new(dir.path()))),
         };
         Self { manager, runtime, image, mesh, bench, dir, parts, tls, boot: 0 }
     }
@@ -132,9 +133,14 @@ impl Machine {
     }
 
     pub async fn start(&mut self) -> Scope {
+        self.begin().await.0
+    }
+
+    /// The same, with the insides of that process.
+    pub async fn begin(&mut self) -> (Scope, Arc<Node>) {
         self.boot += 1;
         let managers = [self.manager.address()];
-        site::start(self.dir.path(), &self.tls, self.boot, &managers, self.parts.clone()).await
+        site::begin(self.dir.path(), &self.tls, self.boot, &managers, self.parts.clone()).await
     }
 
     /// With no manager to be found.

@@ -2,6 +2,7 @@
 //! where it matters on a real one.
 #![allow(clippy::unwrap_used)] // A test that cannot go on has failed.
 
+mod backups;
 mod cli;
 mod containers;
 mod door;

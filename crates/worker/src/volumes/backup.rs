@@ -1,0 +1,231 @@
+//! Backups of copies, their checks, and restores from them, with restic.
+//!
+//! *Flow*: [`run`] starts what the managers name, and reports how it ended. Backups and checks take turns; what a
+//! stopped task waits for does not. Work that is no longer named ends at its next step, and restic at once.
+//! *On failure* of this worker restic dies with it and the work is done again, but for what the [`journal`] forbids.
+
+mod checking;
+mod command;
+mod journal;
+mod making;
+mod restoring;
+mod source;
+mod tidying;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster_daemon::chain;
+use cluster_model::volume::backups::Method;
+use cluster_pb::control::v1::Backup;
+use cluster_pb::dispatcher::v1 as pb;
+use cluster_pb::dispatcher::v1::back_up_part::Work;
+use cluster_pb::dispatcher::v1::restore_part::Source;
+use cluster_restic::{Repository, Snapshot, Target};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use super::Volumes;
+use super::claims::Claim;
+use super::file_systems::Form;
+use super::work::names;
+use crate::assignments::copy_from_pb;
+use crate::node::Node;
+
+/// What a dump is called in its snapshot.
+const DUMP: &str = "dump";
+/// Each may take as much memory as a backup.
+const URGENT_MAX: usize = 4;
+const TIDYING: Duration = Duration::from_secs(600);
+
+/// One piece of work.
+struct Job {
+    volumes: Arc<Volumes>,
+    ticket: u64,
+}
+
+enum Order {
+    BackUp(pb::BackUpPart),
+    Restore(Box<pb::RestorePart>, pb::FromBackup),
+}
+
+/// Does what is wanted. Does not end.
+pub async fn run(volumes: Arc<Volumes>) {
+    let mut wanted = volumes.wanted.subscribe();
+    wanted.mark_changed();
+    let (routine, urgent) = (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(URGENT_MAX)));
+    let mut running = JoinSet::new();
+    let mut tickets = BTreeMap::new();
+    let mut tidying = tokio::time::interval(TIDYING);
+    loop {
+        tokio::select! {
+            biased;
+            _ = tidying.tick() => {
+                let (volumes, busy) = (volumes.clone(), tickets.values().copied().collect::<Vec<_>>());
+                if let Err(error) = blocking(move || tidying::tidy(&volumes, &busy)).await {
+                    tracing::warn!(error, "what a backup left behind stays for now");
+                }
+            }
+            Some(ended) = running.join_next_with_id(), if !running.is_empty() => {
+                let task = ended.as_ref().map_or_else(|error| error.id(), |(task, _)| *task);
+                let Some(ticket) = tickets.remove(&task) else { continue };
+                let failed = |error| Some(pb::FinishedWork { ticket, error, backup: None });
+                let finished = ended.map_or_else(|error| failed(chain(&error)), |(_, finished)| finished);
+                if let Some(finished) = finished {
+                    volumes.finish(finished);
+                }
+            }
+            _ = wanted.changed() => {}
+        }
+        let orders = orders(&wanted.borrow_and_update());
+        for (ticket, order) in orders {
+            if tickets.values().any(|busy| *busy == ticket) || volumes.is_finished(ticket) {
+                continue;
+            }
+            let is_routine = matches!(&order, Order::BackUp(item) if !item.stopped);
+            let turns = if is_routine { routine.clone() } else { urgent.clone() };
+            let job = Job { volumes: volumes.clone(), ticket };
+            let work = async move { Box::pin(job.carry_out(order, &turns)).await };
+            tickets.insert(running.spawn(work).id(), ticket);
+        }
+    }
+}
+
+fn orders(work: &pb::VolumeWork) -> Vec<(u64, Order)> {
+    let backups = work.back_up.iter().map(|item| (item.ticket, Order::BackUp(item.clone())));
+    let restores = work.restore.iter().filter_map(|item| match &item.source {
+        Some(Source::Backup(from)) => {
+            Some((item.ticket, Order::Restore(Box::new(item.clone()), from.clone())))
+        }
+        _ => None,
+    });
+    backups.chain(restores).collect()
+}
+
+impl Job {
+    /// None: nobody asks any more.
+    async fn carry_out(&self, order: Order, turns: &Semaphore) -> Option<pb::FinishedWork> {
+        let _turn =
+            self.while_wanted(async { Ok::<_, String>(turns.acquire().await) }).await.ok()?;
+        let mut backup = None;
+        let (work, copy, outcome) = match &order {
+            Order::BackUp(item) => match Work::try_from(item.work) {
+                Ok(Work::Backup) => ("backup", &item.from, self.back_up(item, &mut backup).await),
+                Ok(Work::Check) => ("check", &item.from, self.check(item).await),
+                Ok(Work::Verify) => ("verify", &item.from, self.verify(item).await),
+                Err(_) => ("unknown", &item.from, Err("this worker is too old for it".to_owned())),
+            },
+            Order::Restore(item, from) => ("restore", &item.to, self.restore(item, from).await),
+        };
+        let pb::PartCopy { volume, part, .. } =
+            copy.clone().and_then(|stored| stored.copy).unwrap_or_default();
+        if !names(&self.volumes.wanted.borrow(), self.ticket) {
+            tracing::info!(work, volume, part, "work on backups was called off");
+            return None;
+        }
+        match &outcome {
+            Ok(()) => tracing::info!(work, volume, part, "work on backups is done"),
+            Err(error) => tracing::warn!(work, volume, part, error, "work on backups failed"),
+        }
+        Some(pb::FinishedWork {
+            ticket: self.ticket,
+            error: outcome.err().unwrap_or_default(),
+            backup,
+        })
+    }
+
+    /// For steps that are safe to stop waiting for.
+    async fn while_wanted<T, E: Reason>(
+        &self,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, String> {
+        let mut wanted = self.volumes.wanted.subscribe();
+        tokio::select! {
+            biased;
+            _ = wanted.wait_for(|work| !names(work, self.ticket)) => Err("it was called off".to_owned()),
+            done = Box::pin(step) => done.map_err(Reason::reason),
+        }
+    }
+
+    fn claim(&self, stored: Option<&pb::StoredCopy>) -> Result<(Arc<Claim>, Form), String> {
+        let pb::StoredCopy { copy, size_bytes, btrfs } = stored.cloned().unwrap_or_default();
+        let copy = copy_from_pb(copy.ok_or("the managers named no copy")?)?;
+        let claim = self.volumes.claims.claim(self.volumes.node.data.part(&copy), self.ticket);
+        Ok((Arc::new(claim), Form { size_bytes, btrfs }))
+    }
+}
+
+/// A failure as users read it.
+trait Reason {
+    fn reason(self) -> String;
+}
+
+impl Reason for String {
+    fn reason(self) -> String {
+        self
+    }
+}
+
+impl Reason for cluster_restic::Error {
+    fn reason(self) -> String {
+        chain(&self)
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, String> {
+    let done = cluster_daemon::blocking(work).await;
+    done.map_err(io::Error::other).and_then(|done| done).map_err(|error| chain(&error))
+}
+
+/// Also returns the host name of the volume's backups.
+fn repository<'a>(
+    node: &Node,
+    given: Option<&'a pb::Repository>,
+) -> Result<(Repository, &'a str), String> {
+    let given = given.ok_or("the managers named no repository")?;
+    let target = Target::new(&given.address, &given.credentials).map_err(|error| chain(&error))?;
+    // Backups may be written where containers may write.
+    if let Some(path) = target.path().filter(|_| !node.allowed_binds.is_empty()) {
+        let there = path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
+        let climbs = path.components().any(|part| part == std::path::Component::ParentDir);
+        if climbs || !node.allowed_binds.iter().any(|folder| there.starts_with(folder)) {
+            let (path, name) = (path.display(), &node.name);
+            return Err(format!(
+                "{path}: the worker of {name} was started with --allow-bind for other folders"
+            ));
+        }
+    }
+    let repository = Repository::new(target, &given.password);
+    Ok((repository.working_in(node.data.backups()), &given.host))
+}
+
+/// Of every host, the oldest first.
+pub async fn list(node: &Node, given: &pb::Repository) -> Result<Vec<Backup>, String> {
+    let snapshots = match repository(node, Some(given))?.0.snapshots().await {
+        Err(cluster_restic::Error::Missing { .. }) => Vec::new(),
+        listed => listed.map_err(Reason::reason)?,
+    };
+    let ours = snapshots.into_iter().filter(|snapshot| snapshot.method.parse::<Method>().is_ok());
+    let backup = |Snapshot { id, at_ms, bytes, method, .. }| Backup { id, at_ms, bytes, method };
+    Ok(ours.map(backup).collect())
+}
+
+/// The backup of this id; without one, the newest of the host.
+async fn find(repository: &Repository, host: &str, id: &str) -> Result<(Snapshot, Method), String> {
+    let is_it = |snapshot: &Snapshot| match id {
+        "" => snapshot.host == host && !snapshot.is_set_aside,
+        id => snapshot.is_named(id),
+    };
+    let snapshots = repository.snapshots().await.map_err(Reason::reason)?;
+    let mut found = snapshots.into_iter().rev().filter(is_it);
+    let found = found.find_map(|snapshot| Some((snapshot.clone(), snapshot.method.parse().ok()?)));
+    let address = repository.target().address();
+    found.ok_or_else(|| match id {
+        "" => format!("there is no backup of this volume at {address}"),
+        id => format!("there is no backup {id} at {address}"),
+    })
+}

@@ -1,0 +1,74 @@
+//! Whether backups would come back: the weekly check, and a trial restore.
+
+use std::io;
+use std::path::Path;
+
+use cluster_model::volume::backups::{CHECK_SUBSETS, Method};
+use cluster_pb::dispatcher::v1 as pb;
+use nix::sys::statvfs::statvfs;
+
+use super::{DUMP, Job, blocking, find, repository, tidying};
+
+/// Stays free for the node's tasks.
+const SPARE_BYTES: u64 = 200 << 20;
+
+impl Job {
+    pub(super) async fn check(&self, item: &pb::BackUpPart) -> Result<(), String> {
+        let repository =
+            repository(&self.volumes.node, item.repository.as_ref())?.0.stepping_back();
+        // Fails soon where the target is away.
+        self.while_wanted(repository.snapshots()).await?;
+        let subset = item.subset.clamp(1, CHECK_SUBSETS);
+        self.while_wanted(repository.check(subset, CHECK_SUBSETS)).await?;
+        // Also frees what backups left that were cut off.
+        let pruned = self.while_wanted(repository.prune()).await;
+        pruned.map_err(|why| format!("no damage was found, but unused data stays: {why}"))
+    }
+
+    pub(super) async fn verify(&self, item: &pb::BackUpPart) -> Result<(), String> {
+        let node = &self.volumes.node;
+        let (repository, host) = repository(node, item.repository.as_ref())?;
+        let scratch = tidying::scratch(&node.data, self.ticket);
+        // With a cache of its own all comes from the target, as on a new machine.
+        let repository = repository.stepping_back().working_in(scratch.join("restic"));
+        let restoring = async {
+            let (backup, method) = self.while_wanted(find(&repository, host, "")).await?;
+            if method == Method::Dump {
+                let mut nowhere = tokio::io::sink();
+                let bytes =
+                    self.while_wanted(repository.dump(&backup.id, DUMP, &mut nowhere)).await?;
+                return match backup.bytes == 0 || backup.bytes == bytes {
+                    true => Ok(()),
+                    false => {
+                        Err(format!("{} had {} bytes, and has {bytes}", backup.id, backup.bytes))
+                    }
+                };
+            }
+            let (root, name) = (node.data.root().to_owned(), node.name.clone());
+            blocking(move || need_room(&root, &name, backup.bytes)).await?;
+            self.while_wanted(repository.restore(&backup.id, &scratch)).await
+        };
+        let restored = restoring.await;
+        if let Err(error) = blocking(move || tidying::remove(&scratch)).await {
+            tracing::warn!(error, "the files of a trial restore stay for now");
+        }
+        restored
+    }
+}
+
+/// On the disk of this folder. Blocking.
+pub fn need_room(folder: &Path, node: &str, bytes: u64) -> io::Result<()> {
+    let space = statvfs(folder)?;
+    let size = |blocks: u64| blocks.saturating_mul(space.fragment_size());
+    let free = size(space.blocks_available());
+    // Small files take more than their size.
+    let needed =
+        bytes.saturating_add(bytes / 20).saturating_add(SPARE_BYTES.min(size(space.blocks()) / 20));
+    if free >= needed {
+        return Ok(());
+    }
+    let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
+    Err(io::Error::other(format!(
+        "it needs {needed} MiB on the disk of {node}, where {free} MiB are free"
+    )))
+}

@@ -1,0 +1,98 @@
+//! Makes a backup, and forgets those that are no longer kept.
+
+use cluster_daemon::date_ms;
+use cluster_model::volume::backups::Method;
+use cluster_model::volume::restoring::ASIDE_MS;
+use cluster_pb::control::v1::Backup;
+use cluster_pb::dispatcher::v1 as pb;
+use cluster_restic::{Error, Keep, Label, Repository, Snapshot};
+use futures::FutureExt as _;
+
+use super::{Job, blocking, command, repository, source};
+use crate::volumes::subvolumes::Shelf;
+
+impl Job {
+    /// `made` has the backup, also if what follows it fails.
+    pub(super) async fn back_up(
+        &self,
+        item: &pb::BackUpPart,
+        made: &mut Option<Backup>,
+    ) -> Result<(), String> {
+        let node = &self.volumes.node;
+        let (repository, host) = repository(node, item.repository.as_ref())?;
+        let repository = if item.stopped { repository } else { repository.stepping_back() };
+        let earlier = self.while_wanted(repository.open()).await?;
+        let (id, bytes, method) = if item.command.is_empty() {
+            self.store_files(item, &repository, host).await?
+        } else {
+            let label = Label { host, method: Method::Dump.name(), is_set_aside: false };
+            let dump = command::store(node, &item.task_id, &item.command, &repository, label);
+            let (id, bytes) = self.while_wanted(dump).await?;
+            (id, bytes, Method::Dump)
+        };
+        *made = Some(Backup { id, at_ms: 0, bytes, method: method.name().to_owned() });
+        let forgotten = self.while_wanted(forget(&repository, host, item, earlier)).await;
+        forgotten.map_err(|why| format!("the backup was made, but older ones stay: {why}"))
+    }
+
+    async fn store_files(
+        &self,
+        item: &pb::BackUpPart,
+        repository: &Repository,
+        host: &str,
+    ) -> Result<(String, u64, Method), String> {
+        let (claim, form) = self.claim(item.from.as_ref())?;
+        if item.stopped {
+            let idle = self.volumes.holds.idle(claim.copy());
+            self.while_wanted(idle.map(Ok::<_, String>)).await?;
+        }
+        let (volumes, claimed, ticket) = (self.volumes.clone(), claim.clone(), self.ticket);
+        let source = blocking(move || source::open(&volumes, &claimed, form, ticket)).await?;
+        let method = match (source.is_snapshot, item.stopped) {
+            (true, _) => Method::Snapshot,
+            (false, true) => Method::Stopped,
+            (false, false) => Method::InUse,
+        };
+        let label = Label { host, method: method.name(), is_set_aside: false };
+        let storing = repository.store_folder(label, &source.folder, source.bytes);
+        let stored = self.while_wanted(storing).await;
+        if source.is_snapshot {
+            let subvolumes = self.volumes.subvolumes(claim.copy());
+            if let Err(error) = blocking(move || subvolumes.delete(Shelf::Backup, ticket)).await {
+                tracing::warn!(error, "the snapshot that a backup read stays for now");
+            }
+        }
+        stored.map(|id| (id, source.bytes, method))
+    }
+}
+
+async fn forget(
+    repository: &Repository,
+    host: &str,
+    item: &pb::BackUpPart,
+    earlier: Vec<Snapshot>,
+) -> Result<(), Error> {
+    let pb::KeepBackups { last, hourly, daily, weekly, monthly, yearly } =
+        item.keep.unwrap_or_default();
+    let mut is_less = false;
+    if earlier.iter().any(|snapshot| snapshot.host == host) {
+        is_less =
+            repository.forget(host, Keep { last, hourly, daily, weekly, monthly, yearly }).await?;
+    }
+    let has_had_its_time = |snapshot: &Snapshot| {
+        snapshot.host == host
+            && snapshot.is_set_aside
+            && date_ms().saturating_sub(snapshot.at_ms) > ASIDE_MS
+    };
+    let over: Vec<String> =
+        earlier.into_iter().filter(has_had_its_time).map(|over| over.id).collect();
+    if !over.is_empty() {
+        repository.remove(&over).await?;
+        is_less = true;
+    }
+    // It may take long, and tasks that were stopped wait for the report. Their room is freed with the weekly check.
+    if is_less && !item.stopped {
+        repository.prune().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! Restores from a backup: files into a copy that is nobody's data yet, a dump into the task.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use cluster_model::volume::backups::Method;
+use cluster_pb::dispatcher::v1 as pb;
+use cluster_restic::{FOLDER, Label, Repository, Snapshot};
+use cluster_runtime::within::unfinished;
+use futures::FutureExt as _;
+
+use super::checking::need_room;
+use super::command::{self, Command};
+use super::journal::{self, Step};
+use super::{Job, blocking, find, repository, tidying};
+use crate::volumes::claims::Claim;
+use crate::volumes::file_systems::{Form, Kind};
+use crate::volumes::subvolumes::{History, Shelf};
+use crate::volumes::{Volumes, sized};
+
+const IN_PART: &str =
+    "the task may have read a part of the dump: look at its data, or restore again";
+
+impl Job {
+    pub(super) async fn restore(
+        &self,
+        item: &pb::RestorePart,
+        from: &pb::FromBackup,
+    ) -> Result<(), String> {
+        let node = &self.volumes.node;
+        let (data, ticket) = (node.data.clone(), self.ticket);
+        match blocking(move || journal::read(&data, ticket)).await? {
+            Some(Step::Done) => return Ok(()),
+            Some(Step::Begun) => {
+                return Err(format!("it was cut off on {}; {IN_PART}", node.name));
+            }
+            None => {}
+        }
+        let (repository, host) = repository(node, from.repository.as_ref())?;
+        let (backup, method) = self.while_wanted(find(&repository, host, &from.id)).await?;
+        let id = &backup.id;
+        match (method == Method::Dump, from.command.is_empty()) {
+            (true, true) => Err(format!("backup {id} is a dump: it needs --restore-command")),
+            (false, false) => Err(format!("backup {id} holds files, which no command reads")),
+            (true, false) => self.restore_dump(item, from, (&repository, host), id).await,
+            (false, true) => self.restore_files(item, &repository, &backup).await,
+        }?;
+        self.note(Step::Done).await
+    }
+
+    async fn note(&self, step: Step) -> Result<(), String> {
+        let (data, ticket) = (self.volumes.node.data.clone(), self.ticket);
+        blocking(move || journal::note(&data, ticket, step)).await
+    }
+
+    async fn restore_files(
+        &self,
+        item: &pb::RestorePart,
+        repository: &Repository,
+        backup: &Snapshot,
+    ) -> Result<(), String> {
+        let (claim, form) = self.claim(item.to.as_ref())?;
+        if item.set_aside != 0 || self.volumes.holds.idle(claim.copy()).now_or_never().is_none() {
+            return Err(
+                "files are restored only into a new copy, and this one is in use".to_owned()
+            );
+        }
+        let (volumes, claimed, bytes) = (self.volumes.clone(), claim.clone(), backup.bytes);
+        let target = blocking(move || begin(&volumes, &claimed, form, bytes)).await?;
+        // The managers have what is left of a failure discarded.
+        self.while_wanted(repository.restore(&backup.id, &target)).await?;
+        let volumes = self.volumes.clone();
+        blocking(move || finish(&volumes, claim.copy(), form)).await
+    }
+
+    async fn restore_dump(
+        &self,
+        item: &pb::RestorePart,
+        from: &pb::FromBackup,
+        (repository, host): (&Repository, &str),
+        id: &str,
+    ) -> Result<(), String> {
+        let node = &self.volumes.node;
+        let unkept =
+            |why| format!("nothing was restored, as the present data cannot be kept: {why}");
+        if item.set_aside != 0 {
+            let (claim, _) = self.claim(item.to.as_ref())?;
+            let (subvolumes, number) = (self.volumes.subvolumes(claim.copy()), item.set_aside);
+            let keep = move || {
+                // That of a try that broke off lacks what was written since.
+                subvolumes.delete(Shelf::Aside, number)?;
+                subvolumes.snapshot(Shelf::Aside, number)
+            };
+            blocking(keep).await.map_err(unkept)?;
+        } else if !from.backup_command.is_empty() {
+            let label = Label { host, method: Method::Dump.name(), is_set_aside: true };
+            let dump = command::store(node, &from.task_id, &from.backup_command, repository, label);
+            self.while_wanted(dump).await.map_err(unkept)?;
+        }
+        self.note(Step::Begun).await?;
+        let mut command = Command::start(node, &from.task_id, &from.command, true).await?;
+        let read = self.while_wanted(command.read(repository, id)).await;
+        command.end().await;
+        read.map_err(|why| format!("{why}; {IN_PART}"))
+    }
+}
+
+/// Removes what an earlier try left, and returns the folder into which restic puts the data as [`FOLDER`]. Blocking.
+fn begin(volumes: &Volumes, claim: &Claim, form: Form, bytes: u64) -> io::Result<PathBuf> {
+    let (node, copy) = (&volumes.node, claim.copy());
+    let file_systems = &node.parts.file_systems;
+    file_systems.close(copy)?;
+    tidying::remove(copy)?;
+    tidying::remove(&unfinished(copy))?;
+    if form.size_bytes == 0 {
+        need_room(node.data.root(), &node.name, bytes)?;
+        return fs::create_dir_all(unfinished(copy)).map(|()| unfinished(copy));
+    }
+    sized::make_empty(&sized::open(file_systems, claim, form)?)?;
+    Ok(copy.to_owned())
+}
+
+/// Durable when this returns. Blocking.
+fn finish(volumes: &Volumes, copy: &Path, form: Form) -> io::Result<()> {
+    let file_systems = &volumes.node.parts.file_systems;
+    if form.size_bytes == 0 {
+        fs::rename(unfinished(copy).join(FOLDER), copy)?;
+        fs::remove_dir(unfinished(copy))?;
+        return Ok(nix::unistd::syncfs(File::open(copy)?)?);
+    }
+    if file_systems.kind(copy)? == Some(Kind::Btrfs) {
+        // The note came back with the files. Its number was one of the copy that they were read from.
+        let subvolumes = volumes.subvolumes(copy);
+        let history = History { replaced: 0, ..subvolumes.history(&subvolumes.data())? };
+        subvolumes.set_history(&subvolumes.data(), &history)?;
+    }
+    file_systems.sync(copy)?;
+    // The name of the image.
+    Ok(nix::unistd::syncfs(File::open(copy.parent().unwrap_or(copy))?)?)
+}

@@ -1,0 +1,260 @@
+//! Backups and restores with the real restic, real file systems, and dumps in real containers.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster_pb::dispatcher::v1 as pb;
+use cluster_pb::dispatcher::v1::back_up_part::Work;
+use cluster_worker::node::Node;
+use cluster_worker::volumes::file_systems::Form;
+use cluster_worker::volumes::subvolumes::Shelf;
+use cluster_worker::volumes::{Volumes, backup, sized};
+use tokio::task::JoinSet;
+
+use crate::machine::{on_a_machine, processes, script};
+use crate::site::id;
+
+const FOLDER: Form = Form { size_bytes: 0, btrfs: false };
+const EXT4: Form = Form { size_bytes: 16 << 20, btrfs: false };
+const BTRFS: Form = Form { size_bytes: 128 << 20, btrfs: true };
+
+/// The part of a worker that makes backups. Dropping it is that worker's death.
+struct Backups {
+    volumes: Arc<Volumes>,
+    _running: JoinSet<()>,
+}
+
+impl Backups {
+    fn start(node: &Arc<Node>) -> Self {
+        let (volumes, mut running) = (Arc::new(Volumes::new(node.clone())), JoinSet::new());
+        running.spawn(backup::run(volumes.clone()));
+        Self { volumes, _running: running }
+    }
+
+    fn repository(&self) -> pb::Repository {
+        let address = self.volumes.node.data.root().join("target").display().to_string();
+        pb::Repository {
+            address,
+            password: "key".into(),
+            host: "db-1".into(),
+            credentials: Vec::new(),
+        }
+    }
+
+    fn copy(&self, epoch: u64) -> PathBuf {
+        self.volumes.node.data.parts().join(format!("db-1/1-{epoch}"))
+    }
+
+    /// As for a task.
+    fn open(&self, epoch: u64, form: Form) -> PathBuf {
+        let claim = self.volumes.claims.claim(self.copy(epoch), 0);
+        let data = sized::open(&self.volumes.node.parts.file_systems, &claim, form).unwrap();
+        sized::make_empty(&data).unwrap();
+        data
+    }
+
+    fn close(&self, epoch: u64) {
+        self.volumes.node.parts.file_systems.close(&self.copy(epoch)).unwrap();
+    }
+
+    fn backup(&self, ticket: u64, from: Option<pb::StoredCopy>) -> pb::BackUpPart {
+        let keep = Some(pb::KeepBackups { last: 1, ..Default::default() });
+        pb::BackUpPart {
+            ticket,
+            from,
+            keep,
+            repository: Some(self.repository()),
+            ..Default::default()
+        }
+    }
+
+    fn dump(&self, ticket: u64, command: &str) -> pb::BackUpPart {
+        pb::BackUpPart { command: command.into(), task_id: id(1), ..self.backup(ticket, None) }
+    }
+
+    fn restore(
+        &self,
+        ticket: u64,
+        to: Option<pb::StoredCopy>,
+        commands: [&str; 2],
+    ) -> pb::VolumeWork {
+        let [command, backup_command] = commands.map(str::to_owned);
+        let repository = Some(self.repository());
+        let from = pb::FromBackup {
+            repository,
+            command,
+            backup_command,
+            task_id: id(1),
+            id: String::new(),
+        };
+        let source = Some(pb::restore_part::Source::Backup(from));
+        let restore = vec![pb::RestorePart { ticket, to, source, set_aside: 0 }];
+        pb::VolumeWork { restore, ..Default::default() }
+    }
+
+    async fn run(&self, item: pb::BackUpPart) -> pb::FinishedWork {
+        self.finish(pb::VolumeWork { back_up: vec![item], ..Default::default() }).await
+    }
+
+    async fn finish(&self, work: pb::VolumeWork) -> pb::FinishedWork {
+        self.volumes.follow(work);
+        loop {
+            if let Some(finished) =
+                self.volumes.report().and_then(|mut report| report.finished.pop())
+            {
+                return finished;
+            }
+            self.volumes.news.notified().await;
+        }
+    }
+
+    async fn listed(&self) -> Vec<(String, u64)> {
+        let listed = backup::list(&self.volumes.node, &self.repository()).await.unwrap();
+        listed.into_iter().map(|backup| (backup.method, backup.bytes)).collect()
+    }
+}
+
+fn stored(epoch: u64, form: Form) -> Option<pb::StoredCopy> {
+    let copy = pb::PartCopy { volume: "db".into(), volume_id: 1, part: "1".into(), epoch };
+    Some(pb::StoredCopy { copy: Some(copy), size_bytes: form.size_bytes, btrfs: form.btrfs })
+}
+
+async fn until(is_so: impl Fn() -> bool) {
+    while !is_so() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[test]
+fn a_snapshot_comes_back_into_every_kind_of_copy_and_only_once() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let backups = Backups::start(&node);
+        let data = backups.open(1, BTRFS);
+        fs::write(data.join("file"), "rows").unwrap();
+        chown(&data, Some(70), Some(70)).unwrap();
+        let made = backups.run(backups.backup(1, stored(1, BTRFS))).await;
+        let backup = made.backup.expect(&made.error);
+        assert_eq!((&*backup.method, backup.bytes), ("snapshot", 4));
+        assert!(
+            backups.volumes.subvolumes(&backups.copy(1)).list(Shelf::Backup).unwrap().is_empty()
+        );
+
+        for (epoch, form) in [(2, FOLDER), (3, EXT4), (4, BTRFS)] {
+            fs::write(backups.open(epoch, form).join("of an earlier try"), "").unwrap();
+            let restored =
+                backups.finish(backups.restore(epoch, stored(epoch, form), ["", ""])).await;
+            assert_eq!(restored.error, "");
+            let data = backups.open(epoch, form);
+            assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "{form:?}");
+            assert_eq!(fs::read(data.join("file")).unwrap(), b"rows");
+            assert_eq!(data.metadata().unwrap().uid(), 70);
+        }
+        backups
+            .volumes
+            .subvolumes(&backups.copy(4))
+            .snapshot(Shelf::Snapshots, 1)
+            .expect("a subvolume");
+
+        drop(backups);
+        let backups = Backups::start(&node);
+        fs::write(backups.copy(2).join("file"), "newer rows").unwrap();
+        assert_eq!(backups.finish(backups.restore(2, stored(2, FOLDER), ["", ""])).await.error, "");
+        assert_eq!(fs::read(backups.copy(2).join("file")).unwrap(), b"newer rows");
+        [1, 3, 4].into_iter().for_each(|epoch| backups.close(epoch));
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
+fn missing_data_pushes_no_backup_out_and_checks_leave_nothing() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let left = node.data.backups().join("scratch/9");
+        fs::create_dir_all(&left).unwrap();
+        let backups = Backups::start(&node);
+        fs::write(backups.open(1, FOLDER).join("file"), "rows").unwrap();
+        let stopped = pb::BackUpPart { stopped: true, ..backups.backup(1, stored(1, FOLDER)) };
+        assert_eq!(backups.run(stopped).await.backup.unwrap().method, "stopped");
+        fs::write(backups.open(2, EXT4).join("file"), "more rows").unwrap();
+        assert_eq!(backups.run(backups.backup(2, stored(2, EXT4))).await.error, "");
+        let missing = backups.run(backups.backup(3, stored(3, BTRFS))).await;
+        assert!(missing.error.starts_with("its data is missing"), "{missing:?}");
+        assert_eq!(backups.listed().await, [("in-use".to_owned(), 9)]);
+        for (ticket, work) in [(4, Work::Check), (5, Work::Verify)] {
+            let item =
+                pb::BackUpPart { work: work.into(), subset: 1, ..backups.backup(ticket, None) };
+            assert_eq!(backups.run(item).await.error, "");
+        }
+        assert_eq!(fs::read_dir(left.parent().unwrap()).unwrap().count(), 0);
+        backups.close(2);
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
+fn a_dump_that_fails_or_is_called_off_leaves_no_backup() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let (mut session, _) = machine.manager.session().await;
+        session.assign(10, true, vec![script(1, "", |_| {})]).await;
+        session.recorded(&id(1), "running").await;
+        let backups = Backups::start(&node);
+        let failed =
+            backups.run(backups.dump(1, "(seq 100000; echo broken >&2; exit 3) | cat")).await;
+        assert_eq!(
+            (&*failed.error, failed.backup),
+            ("the backup command ended with code 3: broken", None)
+        );
+
+        let back_up = vec![backups.dump(2, "seq 100000; sleep 7701; true")];
+        backups.volumes.follow(pb::VolumeWork { back_up, ..Default::default() });
+        until(|| processes("sleep 7701") == 1).await;
+        backups.volumes.follow(pb::VolumeWork::default());
+        until(|| processes("sleep 7701") == 0).await;
+
+        let killed = backups.run(backups.dump(3, "seq 100000; kill -9 $$")).await;
+        assert!(killed.backup.is_none() && !killed.error.is_empty(), "{killed:?}");
+        assert_eq!(backups.listed().await, []);
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
+fn a_dump_is_read_after_one_of_what_is_there_and_never_twice() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let (mut session, _) = machine.manager.session().await;
+        session.assign(10, true, vec![script(1, "", |_| {})]).await;
+        session.recorded(&id(1), "running").await;
+        let backups = Backups::start(&node);
+        assert_eq!(backups.run(backups.dump(1, "seq 100000")).await.error, "");
+        let restored =
+            backups.finish(backups.restore(2, None, ["cat >> /tmp/rows", "echo present"])).await;
+        assert_eq!(restored.error, "");
+        assert_eq!(machine.shell(1, "seq 100000 | cmp - /tmp/rows && echo same").await, "same\n");
+        assert_eq!(backups.listed().await, [("dump".to_owned(), 588_895), ("dump".to_owned(), 8)]);
+        let refused = backups.finish(backups.restore(3, None, ["echo no >&2; exit 2", ""])).await;
+        assert!(
+            refused.error.starts_with("the restore command ended with code 2: no"),
+            "{refused:?}"
+        );
+
+        let slow = backups.restore(4, None, ["cat >> /tmp/rows; sleep 7702; true", ""]);
+        backups.volumes.follow(slow.clone());
+        until(|| processes("sleep 7702") == 1).await;
+        drop(backups);
+        until(|| processes("sleep 7702") == 0).await;
+        let again = Backups::start(&node).finish(slow).await;
+        assert!(again.error.starts_with("it was cut off"), "{again:?}");
+        assert_eq!(machine.shell(1, "wc -l < /tmp/rows").await.trim(), "200000");
+        machine.stop(scope).await;
+        machine
+    });
+}
