@@ -1,7 +1,8 @@
 //! One port, three servers: for managers, for workers, and for everybody else.
 //!
 //! Managers are served on the threads of consensus: thousands of workers that reconnect at once would delay votes
-//! and heartbeats longer than openraft waits for a response. Workers are served on the manager's main threads.
+//! and heartbeats longer than openraft waits for a response (100 ms). Workers, whose pings must be answered within
+//! 0.6 s, are served on the manager's main threads.
 //! Users, and strangers who show no certificate, are served on threads of lower priority, so that a flood of
 //! requests slows users down long before it costs a node its lease. Handshakes have threads of their own too:
 //! otherwise thousands of workers that connect at once delay the pings of open sessions, until those are given up

@@ -47,7 +47,7 @@
 //! it, run `ip netns exec cluster nft list ruleset` and `ip netns exec cluster ip route show table 100`.
 //!
 //! Two devices lead to other nodes: `tunnel` for clear networks, `wireguard` for encrypted ones. The filter accepts
-//! addresses of a network from its own device only.
+//! addresses of a network from its own device only. There is one route for each block of remote addresses.
 //!
 //! Networks with IPv6 have the same in a second family: each address has one behind the cluster's prefix
 //! ([`Ipv6Prefix`](crate::Ipv6Prefix)), and so has each element and route. Only the way out is IPv4's alone.

@@ -33,15 +33,15 @@ const PATIENCE: u64 = 40 * SECOND;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Drill {
     /// A manager's machine is set back to an earlier image, as one restores a virtual machine; then
-    /// another manager dies.
+    /// the leader dies. Nothing acknowledged may be lost.
     PutBack,
     /// Of five managers one is dead, and the leader reaches one of the others only, which reach each
-    /// other.
+    /// other. A write must succeed within 8 s.
     Bridge,
     /// A manager dies for good, and a spare takes its vote; the leader may die over it.
     DeadVoter,
     /// All dates are weeks ahead, so that all nodes renew their certificates; then they are set right, and all
-    /// programs start again.
+    /// programs start again. All nodes must be back within 40 s.
     WrongDate,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! | rule | objects to |
 //! | --- | --- |
-//! | `slot` | two tasks of one slot alive in two samples in a row, on nodes that were left alone for long enough |
-//! | `leftover` | a task of a removed service, on such a node, long after the removal |
+//! | `slot` | two tasks of a slot with its own data, or three of another, in two samples in a row, on settled nodes |
+//! | `leftover` | a task of a removed service, on such a node, 15 s after the removal; any task 30 s after the end |
 //!
 //! A node is *settled* when nothing was done to it for [`Bounds::settle`]: a cut-off node may run
 //! what was replaced elsewhere, and gets that long after its return to stop it.
