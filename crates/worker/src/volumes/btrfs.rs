@@ -16,6 +16,7 @@ pub(super) const GROWN_MIN: u64 = 256 << 20;
 /// Discarding would give the room back. Databases write pages in place, and reading must not count as a change.
 pub(super) const MOUNT_OPTIONS: &str = "nodiscard,nodatacow,noatime";
 
+const RECLAIMING: &str = "60s";
 const SUPERBLOCK: u64 = 64 << 10;
 const MAGIC: (u64, [u8; 8]) = (0x40, *b"_BHRfS_M");
 const TOTAL_BYTES: u64 = 0x70;
@@ -82,7 +83,8 @@ pub(super) fn delete(subvolume: &Path) -> io::Result<()> {
 pub(super) fn reclaim(mounted: &Path) -> io::Result<()> {
     // The first commit wakes the cleaner; after the second, what it freed can be used.
     call("btrfs", &["filesystem", "sync"], &[mounted])?;
-    call("btrfs", &["subvolume", "sync"], &[mounted])?;
+    // It would wait for ever where errors have stopped the cleaner.
+    call("timeout", &[RECLAIMING, "btrfs", "subvolume", "sync"], &[mounted])?;
     call("btrfs", &["filesystem", "sync"], &[mounted]).map(drop)
 }
 

@@ -1,12 +1,14 @@
 //! What the worker needs of the file systems that copies with a size are in. The real ones are images
 //! ([`super::sized::ImageFiles`]); simulations have [`plain`] folders.
 //!
-//! A copy is named by its folder, where its file system is mounted. Every call blocks.
+//! A copy is named by its folder, where its file system is mounted. Calls that are not `async` block.
 
 pub mod plain;
 
 use std::io;
 use std::path::Path;
+
+use async_trait::async_trait;
 
 use super::claims::Claim;
 
@@ -41,6 +43,7 @@ impl Space {
     }
 }
 
+#[async_trait]
 pub trait FileSystems: Send + Sync {
     /// None: the copy has no image.
     fn kind(&self, copy: &Path) -> io::Result<Option<Kind>>;
@@ -55,6 +58,8 @@ pub trait FileSystems: Send + Sync {
     fn space(&self, copy: &Path) -> io::Result<Space>;
     /// All that was written to it is on the disk when this returns.
     fn sync(&self, copy: &Path) -> io::Result<()>;
+    /// `to` gets the files of `from` and no others, durably. Any folders of this node will do.
+    async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), String>;
 
     /// An empty subvolume. This and all below are for btrfs.
     fn create(&self, subvolume: &Path) -> io::Result<()>;

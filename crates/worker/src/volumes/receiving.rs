@@ -14,10 +14,11 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{UnixListener, UnixStream};
 
 use super::Volumes;
+use super::age::Round;
 use super::enclosed::{Given, TO, rsync};
 use super::file_systems::Form;
-use super::sending::{NO_RSYNC, Opening, judge, open, sync};
-use super::{age, frames, sized};
+use super::frames;
+use super::sending::{NO_RSYNC, Opening, begin, end, judge, open};
 use crate::assignments::copy_from_pb;
 use crate::images;
 
@@ -122,12 +123,13 @@ async fn take(
     let (copy, size_bytes) = (item.to.ok_or("the managers named no copy")?, item.size_bytes);
     let claim =
         Arc::new(volumes.claims.claim(volumes.node.data.part(&copy_from_pb(copy)?), ticket));
-    let folder = open(volumes, &claim, Form { size_bytes, btrfs: false }).await;
+    let folder = open(volumes, &claim, Form { size_bytes, btrfs: item.btrfs }).await;
     let folder = folder.map_err(|error| format!("on {}: {error}", volumes.node.name))?;
     let failed = |error: io::Error| format!("on {}: {}", volumes.node.name, chain(&error));
-    sized::make_empty(&folder).map_err(failed)?;
     let args = checked(args)?;
-    let given = Given { to: Some(&folder), ..Given::default() };
+    let round = Round { copy: claim.copy().to_owned(), folder, doubtful_since };
+    begin(&round).await.map_err(failed)?;
+    let given = Given { to: Some(&round.folder), ..Given::default() };
     let rsync = rsync(&volumes.node.data, &given).and_then(|mut rsync| {
         let rsync = rsync.args(args).args([".", TO]);
         rsync.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
@@ -157,12 +159,7 @@ async fn take(
     let is_last = doubtful_since.is_none();
     judge(&output.map_err(failed)?, is_last)
         .map_err(|said| format!("on {}: {said}", volumes.node.name))?;
-    if let Some(since) = doubtful_since {
-        let folder = folder.clone();
-        let aged = cluster_daemon::blocking(move || age::distrust(&folder, since)).await;
-        aged.map_err(io::Error::other).and_then(|aged| aged).map_err(failed)?;
-    }
-    sync(folder).await.map_err(failed)
+    end(&round).await.map_err(failed)
 }
 
 /// As far as the path, which is ours to choose.

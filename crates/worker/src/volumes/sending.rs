@@ -1,4 +1,6 @@
-//! Copies data of a volume to another node, with rsync over the workers' own connection.
+//! Copies data of a volume to another node, with rsync over the workers' own connection, or to another copy here.
+//!
+//! While tasks write, it copies in rounds, each of which brings what changed during the one before.
 
 use std::fs;
 use std::io;
@@ -11,19 +13,23 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use cluster_daemon::chain;
 use cluster_identity::TlsIdentity;
+use cluster_model::volume::PartCopy;
 use cluster_network::mesh::{IdentityTls, MeshTls, connect_worker};
 use cluster_pb::dispatcher::v1 as pb;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixListener;
+use tokio::time::Instant;
 
 use super::Volumes;
+use super::age::Round;
 use super::claims::Claim;
 use super::enclosed::{FROM, Given, PIPE, TO, rsync};
 use super::file_systems::Form;
 use super::work::Carrier;
 use super::{age, frames, sized};
 use crate::assignments::copy_from_pb;
+use crate::node::data_dir::DataDir;
 
 /// Everything of a file.
 const ARGS: [&str; 6] =
@@ -35,6 +41,12 @@ const FIRST: &str = "--sparse";
 const LAST: &str = "--inplace";
 /// Files went away while they were copied.
 const VANISHED: i32 = 24;
+/// Some files were not copied, and the sending rsync says why. It says the second of a file that shrank meanwhile.
+const PARTIAL: i32 = 23;
+const SHRUNK: &str = "No data available (61)";
+/// Tasks may stop for as long as such a round took.
+const SHORT: Duration = Duration::from_secs(5);
+const ROUNDS_MAX: usize = 5;
 /// The other worker's result comes once all is on its disk; after a failure it comes at once.
 const SYNCED: Duration = Duration::from_secs(60);
 const TOLD: Duration = Duration::from_secs(5);
@@ -63,7 +75,7 @@ impl Rsync {
 impl Carrier for Rsync {
     async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), String> {
         let claim = |copy| Arc::new(volumes.claims.claim(copy, item.ticket));
-        let form = Form { size_bytes: item.size_bytes, btrfs: false };
+        let form = Form { size_bytes: item.size_bytes, btrfs: item.btrfs };
         // Until all is copied.
         let mut claimed = None;
         let from = match item.path.as_str() {
@@ -84,17 +96,47 @@ impl Carrier for Rsync {
             }
             path => source(volumes, path)?,
         };
-        match item.node_id == volumes.node.id {
-            true => {
-                let to = claim(volumes.node.data.part(&named(item.to.clone())?));
-                keep_here(volumes, &from, &open(volumes, &to, form).await?).await
+        let mut here = None;
+        if item.node_id == volumes.node.id {
+            let stored = |it: &pb::StoredCopy| Form { size_bytes: it.size_bytes, btrfs: it.btrfs };
+            let to = claim(volumes.node.data.part(&named(item.to.clone())?));
+            let folder = open(volumes, &to, item.stored.as_ref().map_or(form, stored)).await?;
+            here = Some((to, folder));
+        }
+        let mut way = if volumes.has_begun(item) { LAST } else { FIRST };
+        let mut took = Vec::new();
+        loop {
+            let begun = Instant::now();
+            let doubtful_since = (!item.last).then(|| age::doubtful_since(SystemTime::now()));
+            match &here {
+                Some((to, folder)) => {
+                    let (copy, folder) = (to.copy().to_owned(), folder.clone());
+                    // Data that was not the cluster's brings no device files into it.
+                    let devices = if item.path.is_empty() { "--devices" } else { "--no-devices" };
+                    let round = Round { copy, folder, doubtful_since };
+                    keep_here(&volumes.node.data, &from, round, &[way, devices]).await?;
+                }
+                None => send_away(volumes, &self.0, item, &from, way, doubtful_since).await?,
             }
-            false => send_away(volumes, &self.0, item, &from).await,
+            took.push(begun.elapsed());
+            if item.last || is_enough(&took) {
+                return Ok(());
+            }
+            way = LAST;
         }
     }
 }
 
-fn named(copy: Option<pb::PartCopy>) -> Result<cluster_model::volume::PartCopy, String> {
+/// Whether one more round while tasks write would not make their stop shorter.
+fn is_enough(took: &[Duration]) -> bool {
+    match took {
+        [.., last] if *last < SHORT => true,
+        [.., before, last] if last >= before => true,
+        _ => took.len() >= ROUNDS_MAX,
+    }
+}
+
+pub(super) fn named(copy: Option<pb::PartCopy>) -> Result<PartCopy, String> {
     copy_from_pb(copy.ok_or("the managers named no copy")?)
 }
 
@@ -133,16 +175,35 @@ fn source(volumes: &Volumes, path: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Into another folder of this node. Data that was not the cluster's brings no device files into it.
-async fn keep_here(volumes: &Volumes, from: &Path, to: &Path) -> Result<(), String> {
+/// Into another folder of this node.
+async fn keep_here(data: &DataDir, from: &Path, round: Round, how: &[&str]) -> Result<(), String> {
     let failed = |error: io::Error| chain(&error);
-    sized::make_empty(to).map_err(failed)?;
-    let given = Given { from: Some(from), to: Some(to), socket: None };
-    let mut rsync = rsync(&volumes.node.data, &given).map_err(not_started)?;
-    rsync.args(ARGS).args([FIRST, "--whole-file", "--no-devices", FROM, TO]);
+    begin(&round).await.map_err(failed)?;
+    let given = Given { from: Some(from), to: Some(&round.folder), socket: None };
+    let mut rsync = rsync(data, &given).map_err(not_started)?;
+    // Within a machine it would write whole files, which fills their holes.
+    rsync.args(ARGS).args(how).args(["--no-whole-file", FROM, TO]);
     let output = rsync.stdin(Stdio::null()).output().await;
-    judge(&output.map_err(not_started)?, true)?;
-    sync(to.to_owned()).await.map_err(failed)
+    judge(&output.map_err(not_started)?, round.doubtful_since.is_none())?;
+    end(&round).await.map_err(failed)
+}
+
+/// All of a folder that nobody writes.
+pub(super) async fn copy_files(data: &DataDir, from: &Path, to: &Path) -> Result<(), String> {
+    let round = Round { copy: to.to_owned(), folder: to.to_owned(), doubtful_since: None };
+    keep_here(data, from, round, &[FIRST]).await
+}
+
+/// The folder is there afterwards.
+pub(super) async fn begin(round: &Round) -> io::Result<()> {
+    let round = round.clone();
+    let begin = move || sized::make_empty(&round.folder).and_then(|()| round.begin());
+    cluster_daemon::blocking(begin).await.map_err(io::Error::other)?
+}
+
+pub(super) async fn end(round: &Round) -> io::Result<()> {
+    let round = round.clone();
+    cluster_daemon::blocking(move || round.end()).await.map_err(io::Error::other)?
 }
 
 async fn send_away(
@@ -150,15 +211,16 @@ async fn send_away(
     tls: &dyn MeshTls,
     item: &pb::SendPart,
     from: &Path,
+    way: &str,
+    doubtful_since: Option<i64>,
 ) -> Result<(), String> {
     let failed = |error: io::Error| chain(&error);
     let address: IpAddr = item.address.parse().map_err(|_| "the other node has no address")?;
     let port = u16::try_from(item.mesh_port).map_err(|_| "the other node has no port")?;
-    let begun = SystemTime::now();
     let socket = Socket::bind(volumes.node.data.pipe(item.ticket)).map_err(failed)?;
     let given = Given { from: Some(from), socket: Some(&socket.path), to: None };
     let mut rsync = rsync(&volumes.node.data, &given).map_err(not_started)?;
-    rsync.args(ARGS).arg(if volumes.has_begun(item) { LAST } else { FIRST });
+    rsync.args(ARGS).arg(way);
     rsync.args(["--rsh", PIPE, FROM, "node:/"]);
     let rsync = rsync.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let rsync = rsync.spawn().map_err(not_started)?;
@@ -171,7 +233,6 @@ async fn send_away(
         let command: Vec<String> = serde_json::from_str(&command)?;
         // The host and the name of the program are ours to know.
         let args = command.into_iter().skip(2).collect();
-        let doubtful_since = (!item.last).then(|| age::doubtful_since(begun));
         let mut opening =
             serde_json::to_vec(&Opening { ticket: item.ticket, args, doubtful_since })?;
         opening.push(b'\n');
@@ -226,11 +287,16 @@ fn not_started(error: io::Error) -> String {
 }
 
 pub fn judge(output: &Output, last: bool) -> Result<(), String> {
-    let is_done = output.status.success() || output.status.code() == Some(VANISHED) && !last;
-    if is_done {
+    let said = String::from_utf8_lossy(&output.stderr);
+    let mut troubles = said.lines().filter(|line| line.starts_with("rsync: "));
+    let is_by_writers = match output.status.code() {
+        Some(VANISHED) => true,
+        Some(PARTIAL) => troubles.all(|line| line.ends_with(SHRUNK)),
+        _ => false,
+    };
+    if output.status.success() || is_by_writers && !last {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
     let first = said.lines().find(|line| !line.trim().is_empty());
     Err(first.map_or_else(|| format!("rsync ended with {}", output.status), str::to_owned))
 }
@@ -268,59 +334,4 @@ impl Drop for Socket {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// What is in a folder, not the folder itself.
-    fn contents(folder: &Path) -> std::ffi::OsString {
-        folder.join("").into_os_string()
-    }
-
-    #[test]
-    fn data_that_is_missing_is_not_sent_as_an_empty_folder() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let copy = folder.path().join("1-1");
-        // The folder of a copy with a size is there from its first mount on; the data is in the file beside it.
-        fs::create_dir(&copy).expect("made");
-        assert_eq!(check(&copy, 0), Ok(()));
-        let refused = check(&copy, 1 << 20).expect_err("its file is missing");
-        assert!(refused.contains("1-1.img"), "{refused}");
-        fs::write(folder.path().join("1-1.img"), "").expect("written");
-        assert_eq!(check(&copy, 1 << 20), Ok(()));
-        check(&folder.path().join("1-2"), 0).expect_err("missing");
-    }
-
-    /// A database writes zeros over pages that were copied, and new ones into holes.
-    #[tokio::test]
-    async fn what_changed_between_the_copies_arrives_byte_by_byte() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (from, to) = (folder.path().join("from"), folder.path().join("to"));
-        fs::create_dir(&from).expect("made");
-        let file = from.join("table");
-        let mut bytes = vec![b'x'; 300_000];
-        bytes[100_000..250_000].fill(0);
-        fs::write(&file, &bytes).expect("written");
-        let copy = async |way: &str| {
-            let mut rsync = tokio::process::Command::new("rsync");
-            rsync.args(ARGS).args([way, "--no-whole-file"]).arg(contents(&from)).arg(contents(&to));
-            let output = rsync.output().await.expect("rsync starts");
-            assert!(output.status.success(), "{output:?}");
-        };
-        copy(FIRST).await;
-        for (at, byte) in
-            [(0..1, 0), (8_000..70_000, 0), (200_000..200_009, b'y'), (299_000..300_000, 0)]
-        {
-            bytes[at].fill(byte);
-        }
-        fs::write(&file, &bytes).expect("written");
-        // Of the same second and size, which rsync would take for the same.
-        let later = SystemTime::now() + Duration::from_secs(5);
-        fs::File::options()
-            .write(true)
-            .open(&file)
-            .and_then(|file| file.set_modified(later))
-            .expect("aged");
-        copy(LAST).await;
-        assert!(fs::read(to.join("table")).expect("there") == bytes);
-    }
-}
+mod tests;

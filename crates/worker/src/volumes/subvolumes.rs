@@ -45,8 +45,8 @@ pub struct History {
     pub writers: Vec<Writer>,
     /// The newest snapshot before an update. In such a snapshot: itself.
     pub snapshot: SnapshotNote,
-    /// The number under which the data was set aside that this replaced.
-    pub replaced: u64,
+    /// What was set aside for this. With the copy's name: restores bring notes into other volumes.
+    pub replaced: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -185,7 +185,8 @@ impl Subvolumes {
         self.file_systems.snapshot(source, &next, true)?;
         // Numbers of snapshots go on from where they were.
         let snapshot = self.history(&data)?.snapshot;
-        self.set_history(&next, &History { snapshot, replaced: number, ..self.history(&next)? })?;
+        let replaced = self.aside_name(number);
+        self.set_history(&next, &History { snapshot, replaced, ..self.history(&next)? })?;
         if data.try_exists()? {
             // A try that broke off may have left one, which has nothing that `data` lacks.
             self.delete(Shelf::Aside, number)?;
@@ -202,7 +203,7 @@ impl Subvolumes {
 
     /// [`Self::replace`] was done with this number.
     pub fn has_replaced(&self, number: u64) -> io::Result<bool> {
-        Ok(number != 0 && self.history(&self.data())?.replaced == number)
+        Ok(self.history(&self.data())?.replaced == self.aside_name(number))
     }
 
     /// How long ago it was set aside.
@@ -230,6 +231,11 @@ impl Subvolumes {
     pub(super) fn alone(&self) -> io::Result<Flock<File>> {
         let root = File::open(&self.copy)?;
         Flock::lock(root, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
+    }
+
+    fn aside_name(&self, number: u64) -> String {
+        let parts = self.copy.ancestors().nth(2).unwrap_or(&self.copy);
+        format!("{}~{number}", self.copy.strip_prefix(parts).unwrap_or(&self.copy).display())
     }
 
     /// The time of its last change is what [`Self::aside_age`] counts from.

@@ -19,8 +19,9 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::claims::Claims;
 use super::holds::Holds;
 use super::lease::Leases;
-use super::sized;
+use super::snapshots::{self, Snapshots};
 use super::subvolumes::Subvolumes;
+use super::{age, reverting, sized};
 use crate::assignments::copy_from_pb;
 use crate::node::Node;
 
@@ -49,6 +50,7 @@ pub struct Volumes {
     pub holds: Holds,
     pub claims: Claims,
     pub leases: Leases,
+    pub(super) snapshots: Snapshots,
 }
 
 impl Volumes {
@@ -61,6 +63,7 @@ impl Volumes {
             news: Notify::new(),
             holds: Holds::default(),
             claims: Claims::default(),
+            snapshots: Snapshots::default(),
         }
     }
 
@@ -108,12 +111,14 @@ impl Volumes {
 
     /// What was done and is still requested; none if there is nothing to report.
     pub fn report(&self) -> Option<pb::VolumeReport> {
+        let snapshots = snapshots::report(self);
         let done = lock(&self.done);
         let copied = done.sent.iter().map(|((ticket, last), error)| {
             let (ticket, last, error) = (*ticket, *last, error.clone());
             pb::CopiedPart { ticket, last, error }
         });
         let report = pb::VolumeReport {
+            snapshots,
             copied: copied.collect(),
             discarded: done.discarded.clone(),
             finished: done.finished.values().cloned().collect(),
@@ -157,7 +162,12 @@ fn key(item: &pb::SendPart) -> (u64, bool) {
 /// Does what is wanted. Does not end.
 pub async fn run(volumes: Arc<Volumes>, carrier: Arc<dyn Carrier>) {
     // Removing much data takes long, and holds up nobody who waits for a copy.
-    tokio::join!(copy(&volumes, &carrier), keep_up(&volumes));
+    tokio::join!(
+        copy(&volumes, &carrier),
+        keep_up(&volumes),
+        snapshots::run(&volumes),
+        reverting::run(&volumes)
+    );
 }
 
 async fn copy(volumes: &Arc<Volumes>, carrier: &Arc<dyn Carrier>) {
@@ -269,6 +279,7 @@ async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
         file_systems.close(&folder)?;
         let removed = std::fs::remove_dir_all(&folder);
         let _ = std::fs::remove_dir_all(unfinished(&folder));
+        let _ = std::fs::remove_file(age::mark(&folder));
         // The volume's own folder goes with the last copy.
         let _ = folder.parent().map(std::fs::remove_dir);
         removed

@@ -25,6 +25,7 @@ use crate::task::ending::Ending;
 use crate::task::machine::{Container, Goal};
 use crate::task::shared_networks::{self, Owner};
 use crate::volumes::holds::HeldData;
+use crate::volumes::snapshots;
 
 /// How often the progress of a pull is reported.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
@@ -217,6 +218,14 @@ impl Supervisor {
             return;
         }
         self.report(Observed::Starting, Urgency::Passing);
+        let has_btrfs = |task: &Arc<Assignment>| task.volumes.iter().any(|given| given.btrfs);
+        if let Some(assignment) = self.assignment.clone().filter(has_btrfs) {
+            let volumes = shared.volumes.clone();
+            let snapshot = move || snapshots::before_start(&volumes, &assignment);
+            if let Err(error) = cluster_daemon::blocking(snapshot).await {
+                return self.cannot_start(&error).await;
+            }
+        }
         // Not before: until now the last container of the slot may have changed them.
         let lays = |task: &Arc<Assignment>| {
             task.spec.container.options.files.iter().any(|using| using.writable)

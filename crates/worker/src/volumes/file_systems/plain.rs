@@ -4,6 +4,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use async_trait::async_trait;
+
 use super::{FileSystems, Form, Kind, Space};
 use crate::node::durable;
 use crate::volumes::claims::Claim;
@@ -18,6 +20,7 @@ const BTRFS: &str = "btrfs";
 /// They are never full.
 pub struct PlainFolders;
 
+#[async_trait]
 impl FileSystems for PlainFolders {
     fn kind(&self, copy: &Path) -> io::Result<Option<Kind>> {
         let said = durable::read(&image(copy)).map_err(io::Error::other)?;
@@ -51,6 +54,14 @@ impl FileSystems for PlainFolders {
 
     fn sync(&self, _copy: &Path) -> io::Result<()> {
         Ok(())
+    }
+
+    async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), String> {
+        let copied = self.delete(to).and_then(|()| {
+            fs::create_dir_all(to.parent().unwrap_or(to))?;
+            self.snapshot(from, to, true)
+        });
+        copied.map_err(|error| error.to_string())
     }
 
     fn create(&self, subvolume: &Path) -> io::Result<()> {

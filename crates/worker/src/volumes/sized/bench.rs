@@ -4,17 +4,26 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cluster_pb::dispatcher::v1 as pb;
+use cluster_runtime::simulated::{Script, SimulatedRuntime};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
 use super::{ImageFiles, image, make_empty, open, read_folder};
 use crate::node::data_dir::DataDir;
+use crate::node::{Announced, Node, Parts, simulated};
+use crate::volumes::Volumes;
 use crate::volumes::btrfs::SIZE_MIN;
 use crate::volumes::claims::{Claim, Claims};
 use crate::volumes::file_systems::{FileSystems, Form};
 use crate::volumes::subvolumes::Subvolumes;
 
 pub const BTRFS: Form = Form { size_bytes: SIZE_MIN, btrfs: true };
+
+/// [`Bench::copy`], as managers name it.
+pub fn copy(epoch: u64) -> pb::PartCopy {
+    pb::PartCopy { volume: "db".into(), volume_id: 1, part: "1".into(), epoch }
+}
 
 /// What this thread and those that it starts mount nobody else sees.
 pub struct Bench {
@@ -45,6 +54,27 @@ impl Bench {
 
     pub fn image(&self) -> PathBuf {
         image(&self.copy(1))
+    }
+
+    /// Of a worker on this folder, whose other parts are simulated.
+    pub fn volumes(&self, file_systems: Arc<dyn FileSystems>) -> Arc<Volumes> {
+        let runtime = Arc::new(SimulatedRuntime::new(Script::default()));
+        let node = Node {
+            id: "a".into(),
+            name: "worker-1".into(),
+            boot: 1,
+            data: DataDir::new(self.folder.path()),
+            allowed_binds: Vec::new(),
+            parts: Parts { file_systems, ..simulated::parts(runtime, Arc::default()) },
+            health: Default::default(),
+            announced: Announced {
+                address: Default::default(),
+                notices: Default::default(),
+                labels: Default::default(),
+                rekeyed: Default::default(),
+            },
+        };
+        Arc::new(Volumes::new(Arc::new(node)))
     }
 
     /// A copy on btrfs with empty data.

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use async_trait::async_trait;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::statvfs;
 
@@ -14,7 +15,7 @@ use crate::node::data_dir::DataDir;
 use crate::volumes::claims::Claim;
 use crate::volumes::file_systems::{FileSystems, Form, Kind, Space};
 use crate::volumes::propagation::share;
-use crate::volumes::{btrfs, is_mounted};
+use crate::volumes::{btrfs, is_mounted, sending};
 
 pub struct ImageFiles {
     data: DataDir,
@@ -74,6 +75,7 @@ impl ImageFiles {
     }
 }
 
+#[async_trait]
 impl FileSystems for ImageFiles {
     fn kind(&self, copy: &Path) -> io::Result<Option<Kind>> {
         match file::read(&image(copy)) {
@@ -148,6 +150,10 @@ impl FileSystems for ImageFiles {
 
     fn sync(&self, copy: &Path) -> io::Result<()> {
         Ok(nix::unistd::syncfs(File::open(copy)?)?)
+    }
+
+    async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), String> {
+        sending::copy_files(&self.data, from, to).await
     }
 
     fn create(&self, subvolume: &Path) -> io::Result<()> {

@@ -1,0 +1,119 @@
+//! On real images.
+
+use std::fs::{self, File};
+use std::io::Read as _;
+
+use super::*;
+use crate::volumes::sized::bench::{Bench, copy};
+
+/// A container of the service `db` starts, and writes its revision.
+fn start(part: &Subvolumes, revision: u32, alone: bool) {
+    let writer = Writer { service: "db".into(), revision };
+    let turn = Turn { writer: &writer, at_ms: date_ms(), is_wanted: true, alone };
+    hand_over(part, &turn).expect("handed over");
+    fs::write(part.data().join("rows"), revision.to_string()).expect("written");
+}
+
+/// Number, revision before and after, and the revision that wrote what is in it.
+fn listed(part: &Subvolumes) -> Vec<String> {
+    let describe = |note: SnapshotNote| {
+        let rows = fs::read_to_string(part.path(Shelf::Snapshots, note.number).join("rows"));
+        let (of, before) = (note.of.revision, note.before_revision);
+        format!("{}: {of} to {before} has {}", note.number, rows.expect("there"))
+    };
+    notes(part).expect("listed").into_iter().map(describe).collect()
+}
+
+fn keeping(snapshots: u32) -> pb::SizedPart {
+    pb::SizedPart { copy: Some(copy(1)), size_bytes: 1, snapshots, ..Default::default() }
+}
+
+#[test]
+fn a_snapshot_is_made_only_between_two_revisions_of_one_service() {
+    let bench = Bench::new();
+    let part = bench.btrfs(1);
+    start(&part, 1, true);
+    start(&part, 1, true);
+    let other = Writer { service: "import".into(), revision: 9 };
+    hand_over(&part, &Turn { writer: &other, at_ms: 0, is_wanted: true, alone: true })
+        .expect("handed over");
+    assert_eq!(listed(&part), [""; 0]);
+    // The machine starts again.
+    bench.file_systems.unmount(part.copy()).expect("free");
+    bench.btrfs(1);
+    for revision in [2, 2, 3] {
+        start(&part, revision, true);
+    }
+    assert_eq!(listed(&part), ["1: 1 to 2 has 1", "2: 2 to 3 has 2"]);
+    // Back to revision 1 with its data; then on, with numbers that were never used.
+    part.replace(&part.path(Shelf::Snapshots, 1), 5).expect("replaced");
+    prune(&part, &keeping(0), &[]).expect("pruned");
+    start(&part, 1, true);
+    start(&part, 4, true);
+    assert_eq!(listed(&part), ["3: 1 to 4 has 1"]);
+}
+
+#[test]
+fn replicas_that_take_turns_do_not_hide_the_snapshot_from_before_their_update() {
+    let bench = Bench::new();
+    let part = bench.btrfs(1);
+    for revision in [1, 2, 1, 2, 1, 2] {
+        start(&part, revision, false);
+    }
+    assert_eq!(listed(&part), ["1: 1 to 2 has 1", "2: 2 to 1 has 2"]);
+}
+
+#[test]
+fn the_oldest_snapshots_go_but_none_that_a_restore_reads() {
+    let bench = Bench::new();
+    let part = bench.btrfs(1);
+    (1..=5).for_each(|revision| start(&part, revision, true));
+    part.replace(&part.path(Shelf::Snapshots, 4), 8).expect("replaced");
+    assert!(!prune(&part, &keeping(2), &[1]).expect("pruned").for_room);
+    assert_eq!(part.list(Shelf::Snapshots).expect("listed"), [1, 3, 4]);
+    assert_eq!(part.list(Shelf::Aside).expect("listed"), [8], "not named, but young");
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshots_make_room_for_the_writer_and_the_managers_hear_why() {
+    let bench = Bench::new();
+    let (part, volumes) = (bench.btrfs(1), bench.volumes(bench.file_systems.clone()));
+    let fill = |name: &str| {
+        let mut file = File::create(part.data().join(name)).expect("made");
+        io::copy(&mut io::repeat(7).take(54 << 20), &mut file).expect("written");
+        file.sync_all().expect("written");
+    };
+    start(&part, 1, true);
+    fill("old");
+    start(&part, 2, true);
+    fs::remove_file(part.data().join("old")).expect("removed");
+    start(&part, 3, true);
+    let told = async |known_snapshots: &[u64]| {
+        let part = pb::SizedPart { known_snapshots: known_snapshots.to_vec(), ..keeping(3) };
+        volumes.follow(pb::VolumeWork { sizes: vec![part], ..Default::default() });
+        tokio::time::sleep(WATCHING * 2).await;
+    };
+    let reported = || {
+        let numbers =
+            |kept: &pb::KeptSnapshots| kept.snapshots.iter().map(|it| it.number).collect();
+        let report = volumes.report()?;
+        Some((numbers(&report.snapshots[0]), report.snapshots[0].for_room))
+    };
+    let managers = async {
+        told(&[]).await;
+        assert_eq!(reported(), Some((vec![1, 2], false)));
+        told(&[1, 2]).await;
+        assert_eq!(reported(), None);
+        fill("new");
+        tokio::time::sleep(WATCHING * 2).await;
+        assert_eq!(reported(), Some((vec![2], true)));
+        told(&[1, 2]).await;
+        assert_eq!(reported(), Some((vec![2], true)), "it is repeated");
+        told(&[2]).await;
+        assert_eq!(reported(), None);
+    };
+    tokio::select! {
+        () = run(&volumes) => unreachable!("it does not end"),
+        () = managers => assert!(!part.space().expect("known").is_tight()),
+    }
+}
