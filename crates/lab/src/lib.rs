@@ -30,6 +30,7 @@ mod exec;
 mod forward;
 mod init;
 mod lab;
+mod loops;
 mod netns;
 mod node;
 mod options;

@@ -13,8 +13,8 @@ use nix::mount::{MntFlags, umount2};
 use crate::error::{Error, Result};
 use crate::exec::CLIENT;
 use crate::lab::Lab;
-use crate::netns;
 use crate::state::State;
+use crate::{loops, netns};
 
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -45,6 +45,9 @@ pub(crate) fn power_off(lab: &Lab, state: Option<&State>) -> Result<()> {
     }
     // Also whatever the state does not know of, such as commands left running by `lab exec`.
     lab.cgroups().destroy(lab.name(), None)?;
+    for node in fs::read_dir(lab.folder()).into_iter().flatten().flatten() {
+        loops::detach(&lab.data_path(&node.file_name().to_string_lossy()));
+    }
     namespaces(lab.name()).iter().try_for_each(|name| netns::remove(name))
 }
 

@@ -18,6 +18,7 @@ impl Lab {
         self.change(|hall, state| {
             let init = state.node(node)?.init;
             hall.switch_off(&state.name, node, init)?;
+            crate::loops::detach(&self.data_path(node));
             state.node_mut(node)?.init = None;
             Ok(())
         })

@@ -13,6 +13,7 @@ use nix::errno::Errno;
 
 /// What a container had mounted the kernel lets go of soon after its end.
 const PATIENCE: Duration = Duration::from_secs(1);
+const ATTACHING_MAX: u32 = 5;
 /// Bits of what `e2fsck` ends with: it found errors and mended them; it leaves some to people.
 const MENDED: i32 = 1;
 const UNMENDED: i32 = 4;
@@ -26,10 +27,27 @@ pub struct Device {
 impl Device {
     /// The one that the file has, or a new one: two would not know of each other's writes.
     pub fn attach(image: &Path) -> io::Result<Self> {
+        // Others on this kernel take free devices too, and one that was just unmounted is about to go.
+        for _ in 1..ATTACHING_MAX {
+            match Self::try_to_attach(image) {
+                Ok(device) => return Ok(device),
+                Err(_) => std::thread::sleep(PATIENCE / 20),
+            }
+        }
+        Self::try_to_attach(image)
+    }
+
+    fn try_to_attach(image: &Path) -> io::Result<Self> {
         let how = ["--find", "--show", "--nooverlap"].map(OsStr::new);
         let shown = run("losetup", &[&how[..], &[image.as_os_str()]].concat())?;
         let path = PathBuf::from(shown.trim());
         let open = File::open(&path)?;
+        // Until it was opened it might go, and come back as another file's.
+        let how = ["--noheadings", "--output", "NAME", "--associated"].map(OsStr::new);
+        let own = run("losetup", &[&how[..], &[image.as_os_str()]].concat())?;
+        if !own.lines().any(|line| line.trim() == shown.trim()) {
+            return Err(io::Error::other("losetup: its loop device was taken by another file"));
+        }
         // While somebody has it, the kernel only notes that it is to go with the last one.
         run("losetup", &["--detach".as_ref(), path.as_ref()])?;
         Ok(Self { path, _open: open })
