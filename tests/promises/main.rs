@@ -15,3 +15,4 @@ mod keep;
 mod kept;
 mod lists;
 mod protocol;
+mod volumes;
