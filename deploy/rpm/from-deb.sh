@@ -74,8 +74,9 @@ for deb in "$@"; do
         echo "Summary: $(dpkg-deb --field "$deb" Description | head -n 1)"
         echo "License: Apache-2.0"
         case $name in
-        cluster-manager) echo "Requires: systemd" ;;
-        cluster-worker) echo "Requires: systemd, nftables, iproute" ;;
+        cluster-manager) printf '%s\n' "Requires: systemd" "Recommends: openssh-clients, restic" ;;
+        cluster-worker) printf '%s\n' "Requires: systemd, nftables, iproute" \
+            "Recommends: btrfs-progs, e2fsprogs, openssh-clients, restic, rsync" ;;
         esac
         echo "%description"
         dpkg-deb --field "$deb" Description | sed -e 1d -e 's/^ //' -e 's/^\.$//'

@@ -30,6 +30,8 @@ pub struct Facts {
     pub clocks: Vec<Clock>,
     /// Whether something keeps this machine's clock; `None` when nobody knows.
     pub clock_is_kept: Option<bool>,
+    /// Backups can be made.
+    pub restic: bool,
     /// What only a worker needs.
     pub worker: Option<WorkerFacts>,
 }
@@ -63,8 +65,20 @@ pub struct WorkerFacts {
     pub route_obstacles: Vec<Obstacle>,
     /// Volumes can be moved to other nodes.
     pub rsync: bool,
+    /// Images on loop devices.
+    pub ext4: ImageTrial,
+    pub btrfs: ImageTrial,
     /// What containers are told to ask for names.
     pub name_servers: Vec<IpAddr>,
+}
+
+/// Of making and mounting a file system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ImageTrial {
+    Works,
+    /// The program that makes it.
+    NotInstalled,
+    Fails(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 //! this returns, also when it fails.
 
 mod cgroup;
+mod images;
 mod managers;
 mod network;
 mod port;
@@ -49,6 +50,7 @@ pub async fn gather(options: &Options) -> Facts {
         managers,
         clocks,
         clock_is_kept: clock_is_kept().await,
+        restic: runs("restic", "version").await,
         worker,
     }
 }
@@ -80,7 +82,9 @@ async fn worker(options: &Options, existing: &Path) -> WorkerFacts {
         map_count: number("/proc/sys/vm/max_map_count"),
         route_ports: ROUTE_PORTS.map(|number| port::look(options.listen, number)).into(),
         route_obstacles: network::closed_to_visitors(options, &ROUTE_PORTS).await,
-        rsync: runs("rsync").await,
+        rsync: runs("rsync", "--version").await,
+        ext4: images::try_image(existing, "ext4").await,
+        btrfs: images::try_image(existing, "btrfs").await,
         name_servers: network::name_servers(
             &text("/etc/resolv.conf").unwrap_or_default(),
             &text("/run/systemd/resolve/resolv.conf").unwrap_or_default(),
@@ -103,9 +107,9 @@ fn capabilities() -> Option<u64> {
     u64::from_str_radix(line.trim(), 16).ok()
 }
 
-async fn runs(program: &str) -> bool {
+async fn runs(program: &str, question: &str) -> bool {
     let asked = tokio::process::Command::new(program)
-        .arg("--version")
+        .arg(question)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())

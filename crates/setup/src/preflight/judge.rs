@@ -5,6 +5,7 @@ mod network;
 mod routes;
 #[cfg(test)]
 mod sample;
+mod volumes;
 mod worker;
 
 use crate::preflight::{Facts, Finding, Level, Role};
@@ -196,7 +197,25 @@ const CHECKS: &[Check] = &[
         name: "rsync",
         role: WORKER,
         why: "data of volumes gets to other nodes by it, when a node is drained for example",
-        judge: worker::rsync,
+        judge: volumes::rsync,
+    },
+    Check {
+        name: "loop",
+        role: WORKER,
+        why: "a volume with a size is a file system in a file, mounted through a loop device",
+        judge: volumes::loop_devices,
+    },
+    Check {
+        name: "btrfs",
+        role: WORKER,
+        why: "snapshots and second copies of volumes are made by it",
+        judge: volumes::btrfs,
+    },
+    Check {
+        name: "restic",
+        role: None,
+        why: "backups of volumes and of the managers' state are made by it",
+        judge: volumes::restic,
     },
     Check {
         name: "pids-limit",

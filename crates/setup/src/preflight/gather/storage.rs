@@ -34,7 +34,7 @@ pub(super) fn state_folder(path: &Path) -> StateFolder {
     }
 }
 
-fn scratch(folder: &Path) -> io::Result<TempDir> {
+pub(super) fn scratch(folder: &Path) -> io::Result<TempDir> {
     tempfile::Builder::new().prefix(".cluster-preflight-").tempdir_in(folder)
 }
 

@@ -34,6 +34,7 @@ pub fn good(role: Role) -> Facts {
             address: "10.0.0.1:7100".into(),
             read: ClockRead::Skew { ms: 300, within_ms: 1010 },
         }],
+        restic: true,
         clock_is_kept: Some(true),
         worker: (role == Role::Worker).then(worker),
     }
@@ -69,6 +70,8 @@ fn worker() -> WorkerFacts {
         route_ports: [80, 443].map(|number| Port { number, state: PortState::Free }).into(),
         route_obstacles: Vec::new(),
         rsync: true,
+        ext4: ImageTrial::Works,
+        btrfs: ImageTrial::Works,
         name_servers: vec!["192.0.2.53".parse().expect("an address")],
     }
 }

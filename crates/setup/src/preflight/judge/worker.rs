@@ -119,15 +119,6 @@ pub(super) fn xattr(facts: &Facts) -> Option<Verdict> {
     }
 }
 
-pub(super) fn rsync(facts: &Facts) -> Option<Verdict> {
-    match facts.worker.as_ref()?.rsync {
-        true => ok("installed"),
-        false => {
-            bad(Level::Warn, "not installed: volumes stay on this node", "`apt install rsync`")
-        }
-    }
-}
-
 pub(super) fn pids(facts: &Facts) -> Option<Verdict> {
     let most = facts.worker.as_ref()?.pids_max?;
     if most >= PIDS_MIN {
