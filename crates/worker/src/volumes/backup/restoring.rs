@@ -132,7 +132,8 @@ fn finish(volumes: &Volumes, copy: &Path, form: Form) -> io::Result<()> {
     if file_systems.kind(copy)? == Some(Kind::Btrfs) {
         // The note came back with the files. Its number was one of the copy that they were read from.
         let subvolumes = volumes.subvolumes(copy);
-        let history = History { replaced: 0, ..subvolumes.history(&subvolumes.data())? };
+        let history =
+            History { replaced: String::new(), ..subvolumes.history(&subvolumes.data())? };
         subvolumes.set_history(&subvolumes.data(), &history)?;
     }
     file_systems.sync(copy)?;
