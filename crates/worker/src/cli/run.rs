@@ -31,6 +31,9 @@ use crate::node::Parts;
 use crate::node::data_dir::DataDir;
 use crate::node::describe;
 use crate::node::disk;
+use crate::volumes::copies::Copies;
+use crate::volumes::rounds::MeshDialer;
+use crate::volumes::rounds::btrfs::SendStreams;
 use crate::volumes::sending::Rsync;
 use crate::volumes::sized::ImageFiles;
 use crate::worker::{self, Setup, Worker};
@@ -215,11 +218,15 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
         ingress: Some(ingress),
     };
     let (name, carrier) = (setup.member.name.clone(), Arc::new(Rsync::new(&setup.tls)));
+    let dialer = Arc::new(MeshDialer::new(&setup.tls));
     let worker = worker::start(setup, scope).await?;
     let Worker { node, volumes, session, kept_images, .. } = &worker;
+    let copies = Copies::new(volumes.clone(), Arc::new(SendStreams), dialer);
+    let carrier = Arc::new(copies.carrier(carrier));
+    scope.spawn("copies", OnError::Log, copies.clone().run());
     scope.spawn("volumes", OnError::Log, volumes::work::run(volumes.clone(), carrier));
-    scope.spawn("data", OnError::Log, volumes::receiving::run(volumes.clone()));
     scope.spawn("backups", OnError::Log, volumes::backup::run(volumes.clone()));
+    scope.spawn("data", OnError::Log, volumes::receiving::run(volumes.clone(), copies));
     let room = keep_room(node.clone(), kept_images.clone(), args.image_disk_limit);
     scope.spawn("images", OnError::Log, room);
     scope.spawn("disk", OnError::Log, {

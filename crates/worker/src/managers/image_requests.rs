@@ -15,7 +15,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::transport::Channel;
 
 use crate::images::{Logins, in_use, keep, reason};
-use crate::node::{Node, StoreAccess};
+use crate::node::StoreAccess;
+use crate::volumes::Volumes;
 use crate::volumes::backup;
 use crate::volumes::measuring::measure;
 
@@ -30,7 +31,7 @@ const PARTS: usize = 8;
 
 /// The requests of one session.
 pub struct ImageRequests {
-    node: Arc<Node>,
+    volumes: Arc<Volumes>,
     channel: Channel,
     scope: Scope,
     turns: Arc<Semaphore>,
@@ -39,18 +40,25 @@ pub struct ImageRequests {
 }
 
 impl ImageRequests {
-    pub fn new(node: Arc<Node>, channel: Channel, scope: Scope) -> Self {
+    pub fn new(volumes: Arc<Volumes>, channel: Channel, scope: Scope) -> Self {
         let (replies, finished) = mpsc::channel(REPLIES);
-        Self { node, channel, scope, turns: Arc::new(Semaphore::new(AT_ONCE)), replies, finished }
+        Self {
+            volumes,
+            channel,
+            scope,
+            turns: Arc::new(Semaphore::new(AT_ONCE)),
+            replies,
+            finished,
+        }
     }
 
     pub fn start(&self, request: pb::ImageRequest) {
-        let (node, channel) = (self.node.clone(), self.channel.clone());
+        let (volumes, channel) = (self.volumes.clone(), self.channel.clone());
         let (turns, replies) = (self.turns.clone(), self.replies.clone());
         self.scope.spawn("image request", OnError::Log, async move {
             let Ok(_turn) = turns.acquire().await else { return };
             let request_id = request.request_id.clone();
-            let done = handle(&node, channel, request).await;
+            let done = handle(&volumes, channel, request).await;
             let reply = done.unwrap_or_else(|error| pb::ImageReply { error, ..Default::default() });
             // The session may be over; the manager then reports that to its caller.
             let _ = replies.send(pb::ImageReply { request_id, ..reply }).await;
@@ -59,13 +67,14 @@ impl ImageRequests {
 }
 
 async fn handle(
-    node: &Node,
+    volumes: &Arc<Volumes>,
     channel: Channel,
     request: pb::ImageRequest,
 ) -> Result<pb::ImageReply, String> {
+    let node = &*volumes.node;
     if let Some(Ask::Measure(wanted)) = request.ask {
-        let data = node.data.clone();
-        let measured = cluster_daemon::blocking(move || measure(&data, wanted.parts)).await;
+        let volumes = volumes.clone();
+        let measured = cluster_daemon::blocking(move || measure(&volumes, wanted.parts)).await;
         let parts = measured.map_err(|error| chain(&error))?;
         return Ok(pb::ImageReply { parts, ..pb::ImageReply::default() });
     }

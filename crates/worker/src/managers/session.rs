@@ -193,7 +193,7 @@ impl Agent {
         let scope = self.scope.child("session");
         let turn = scope.child("images");
         let handlers = Handlers {
-            images: ImageRequests::new(self.node.clone(), channel, turn),
+            images: ImageRequests::new(self.shared.volumes.clone(), channel, turn),
             logs: logs::Requests::new(&self.node, tls.clone(), address, scope),
             exec: exec::Host::new(&self.node, tls, address, &self.programs),
         };

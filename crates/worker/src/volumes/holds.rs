@@ -95,6 +95,11 @@ impl Holds {
         self.0.send_if_modified(|all| all.remove(&task).is_some());
     }
 
+    /// Each with the copies that it has.
+    pub fn containers(&self) -> Vec<(TaskId, Vec<PathBuf>)> {
+        self.0.borrow().iter().map(|(task, held)| (*task, held.copies.clone())).collect()
+    }
+
     /// Returns once no container has the copy.
     pub async fn idle(&self, copy: &Path) {
         let has = |held: &HeldData| {

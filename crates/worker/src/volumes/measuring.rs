@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 
 use cluster_pb::dispatcher::v1 as pb;
 
-use super::sized;
+use super::{Volumes, sized};
 use crate::assignments::copy_from_pb;
-use crate::node::data_dir::DataDir;
 
 /// Counting the files of all copies together.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -18,10 +17,10 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const BLOCK: u64 = 512;
 
 /// Of these copies, those that are here. Blocking.
-pub fn measure(data: &DataDir, wanted: Vec<pb::SizedPart>) -> Vec<pb::MeasuredPart> {
+pub fn measure(volumes: &Volumes, wanted: Vec<pb::SizedPart>) -> Vec<pb::MeasuredPart> {
     let until = Instant::now() + PATIENCE;
     let measured = wanted.into_iter().filter_map(|part| {
-        let folder = data.part(&copy_from_pb(part.copy.clone()?).ok()?);
+        let folder = volumes.node.data.part(&copy_from_pb(part.copy.clone()?).ok()?);
         if !folder.exists() {
             return None;
         }
@@ -34,6 +33,7 @@ pub fn measure(data: &DataDir, wanted: Vec<pb::SizedPart>) -> Vec<pb::MeasuredPa
             used_bytes: Some(measure.used_bytes),
             size_bytes: measure.size_bytes,
             lacks_room: measure.lacks.unwrap_or_default().to_owned(),
+            age_ms: volumes.findings.age_ms(&folder),
             ..known
         })
     });

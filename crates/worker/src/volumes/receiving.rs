@@ -11,13 +11,16 @@ use std::time::Duration;
 use cluster_daemon::chain;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixListener;
 
 use super::Volumes;
 use super::age::Round;
+use super::copies::Copies;
 use super::enclosed::{Given, TO, rsync};
 use super::file_systems::Form;
 use super::frames;
+use super::holding::Holder;
+use super::rounds::Connection;
 use super::sending::{NO_RSYNC, Opening, begin, end, judge, open};
 use crate::assignments::copy_from_pb;
 use crate::images;
@@ -31,24 +34,25 @@ const OPTIONS: [&str; 6] =
     ["--delete", "--delete-during", "--numeric-ids", "--inplace", "--sparse", "--specials"];
 
 /// Does not end but for an error.
-pub async fn run(volumes: Arc<Volumes>) -> io::Result<()> {
+pub async fn run(volumes: Arc<Volumes>, copies: Arc<Copies>) -> io::Result<()> {
     let socket = volumes.node.data.worker_socket();
     let _ = fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket)?;
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o600))?;
     loop {
         let (stream, _) = listener.accept().await?;
-        let volumes = volumes.clone();
+        let copies = copies.clone();
         tokio::spawn(async move {
-            if let Err(error) = serve(&volumes, stream).await {
+            if let Err(error) = copies.serve(stream).await {
                 tracing::warn!(%error, "data of a volume broke off on its way here");
             }
         });
     }
 }
 
-async fn serve(volumes: &Volumes, stream: UnixStream) -> io::Result<()> {
-    let (said, mut answers) = stream.into_split();
+pub(super) async fn serve(holder: &Holder, stream: impl Connection) -> io::Result<()> {
+    let volumes = &*holder.volumes;
+    let (said, mut answers) = tokio::io::split(stream);
     let mut said = BufReader::new(said);
     let mut line = String::new();
     (&mut said).take(OPENING_MAX).read_line(&mut line).await?;
@@ -58,6 +62,9 @@ async fn serve(volumes: &Volumes, stream: UnixStream) -> io::Result<()> {
         sender = Some(line.trim_end().to_owned());
         line.clear();
         (&mut said).take(OPENING_MAX).read_line(&mut line).await?;
+    }
+    if let Ok(call) = serde_json::from_str(&line) {
+        return holder.serve(sender.as_deref(), call, &mut said, &mut answers).await;
     }
     let word = match serde_json::from_str(&line) {
         Ok(opening) => {

@@ -17,6 +17,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::claims::Claims;
+use super::copies::Findings;
 use super::holds::Holds;
 use super::lease::Leases;
 use super::snapshots::{self, Snapshots};
@@ -49,6 +50,7 @@ pub struct Volumes {
     pub news: Notify,
     pub holds: Holds,
     pub claims: Claims,
+    pub findings: Findings,
     pub leases: Leases,
     pub(super) snapshots: Snapshots,
 }
@@ -64,6 +66,7 @@ impl Volumes {
             holds: Holds::default(),
             claims: Claims::default(),
             snapshots: Snapshots::default(),
+            findings: Findings::default(),
         }
     }
 
@@ -112,6 +115,7 @@ impl Volumes {
     /// What was done and is still requested; none if there is nothing to report.
     pub fn report(&self) -> Option<pb::VolumeReport> {
         let snapshots = snapshots::report(self);
+        let (shipped, ready) = self.findings.report(&self.wanted.borrow());
         let done = lock(&self.done);
         let copied = done.sent.iter().map(|((ticket, last), error)| {
             let (ticket, last, error) = (*ticket, *last, error.clone());
@@ -122,7 +126,8 @@ impl Volumes {
             copied: copied.collect(),
             discarded: done.discarded.clone(),
             finished: done.finished.values().cloned().collect(),
-            ..Default::default()
+            shipped,
+            ready,
         };
         (report != pb::VolumeReport::default()).then_some(report)
     }

@@ -1,0 +1,83 @@
+//! The home's questions to the worker of a second copy. Each answer renews the lease of the part, and each question
+//! says how the copy stands. They have a connection of their own, so they wait behind no data.
+
+use std::io;
+use std::time::Duration;
+
+use cluster_daemon::{chain, lock};
+use tokio::io::BufReader;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{RETRY, Shipment, Shipper};
+use crate::contact::Moment;
+use crate::volumes::rounds::messages::{self, Answer, Call, Question};
+use crate::volumes::rounds::{Connection, Peer};
+
+/// With these a lease outlasts one question that gets no answer, and several that are refused.
+const PERIOD: Duration = Duration::from_secs(4);
+const PATIENCE: Duration = Duration::from_secs(4);
+
+type Open = (Peer, BufReader<Box<dyn Connection>>);
+
+impl Shipper {
+    /// Does not end.
+    pub(super) async fn keep_asking(&self, shipment: &Shipment) {
+        let mut open = None;
+        loop {
+            let (begun, sent) = (Instant::now(), Moment::now());
+            let question = question(shipment);
+            let answer = timeout(PATIENCE, self.ask(&mut open, shipment.peer(), &question)).await;
+            let silent = |_| Err(io::Error::other("the other node does not answer"));
+            let pause = match answer.unwrap_or_else(silent) {
+                Ok(answer) => {
+                    self.volumes.leases.renew(&shipment.from, sent);
+                    if lock(&shipment.standing).hear(question.round, answer)
+                        && let Some(due) = &mut lock(&shipment.schedule).due
+                    {
+                        *due = begun;
+                    }
+                    PERIOD
+                }
+                Err(error) => {
+                    open = None;
+                    lock(&shipment.standing).miss(chain(&error));
+                    RETRY
+                }
+            };
+            tokio::select! {
+                biased;
+                () = shipment.changed.notified() => {}
+                () = sleep_until(begun + pause) => {}
+            }
+        }
+    }
+
+    async fn ask(
+        &self,
+        open: &mut Option<Open>,
+        peer: Peer,
+        question: &Question,
+    ) -> io::Result<Answer> {
+        let (_, connection) = match open.take().filter(|(with, _)| *with == peer) {
+            Some(kept) => open.insert(kept),
+            None => {
+                let mut connection = BufReader::new(self.dialer.connect(&peer).await?);
+                messages::write(&mut connection, &Call::Questions {}).await?;
+                open.insert((peer, connection))
+            }
+        };
+        messages::write(connection, question).await?;
+        messages::reply(connection).await
+    }
+}
+
+fn question(shipment: &Shipment) -> Question {
+    let standing = lock(&shipment.standing);
+    Question {
+        ticket: shipment.ticket,
+        to: shipment.to.clone(),
+        round: standing.round(),
+        age_ms: standing.age_ms(),
+        late: standing.is_late(),
+    }
+}
