@@ -19,6 +19,7 @@ pub(super) const MOUNT_OPTIONS: &str = "nodiscard,nodatacow,noatime";
 const RECLAIMING: &str = "60s";
 const SUPERBLOCK: u64 = 64 << 10;
 const MAGIC: (u64, [u8; 8]) = (0x40, *b"_BHRfS_M");
+const UUID: u64 = 0x20;
 const TOTAL_BYTES: u64 = 0x70;
 /// Only those who administer the machine see attributes of this kind.
 const NOTE: &str = "trusted.cluster.history";
@@ -45,6 +46,17 @@ pub(super) fn size(image: &File) -> io::Result<Option<u64>> {
         true => Ok(Some(u64::from_le_bytes(field(TOTAL_BYTES)?))),
         false => Ok(None),
     }
+}
+
+/// What was written since the last commit, up to 30 seconds ago, and still counts as free in `statvfs`. None: the image
+/// is no mounted btrfs.
+pub(super) fn uncounted_bytes(image: &Path) -> Option<u64> {
+    let mut uuid = [0; 16];
+    File::open(image).ok()?.read_exact_at(&mut uuid, SUPERBLOCK + UUID).ok()?;
+    let hex = format!("{:032x}", u128::from_be_bytes(uuid));
+    let name = [0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &hex[group]).join("-");
+    let file = format!("/sys/fs/btrfs/{name}/allocation/data/bytes_reserved");
+    std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
 /// Reads all but the files' contents, and changes nothing.

@@ -145,7 +145,8 @@ impl FileSystems for ImageFiles {
     fn space(&self, copy: &Path) -> io::Result<Space> {
         let space = statvfs(copy)?;
         let size_bytes = space.blocks().saturating_mul(space.fragment_size());
-        Ok(Space { size_bytes, free_bytes: available(&space) })
+        let uncounted = btrfs::uncounted_bytes(&image(copy)).unwrap_or(0);
+        Ok(Space { size_bytes, free_bytes: available(&space).saturating_sub(uncounted) })
     }
 
     fn sync(&self, copy: &Path) -> io::Result<()> {
