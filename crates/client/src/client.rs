@@ -7,6 +7,7 @@
 //! *Guarantees.* A request is sent again, to another manager, only when it is certain that it changed nothing; a write
 //! whose outcome is unknown is reported as such. No field is sent to a manager of an earlier release that would ignore it.
 
+mod calls;
 mod dial;
 mod lists;
 mod older;
@@ -259,102 +260,6 @@ fn changed_nothing(kind: CallKind, status: &Status) -> bool {
         Some(_) => false,
         None => kind == CallKind::Read && status.code() == tonic::Code::Unavailable,
     }
-}
-
-macro_rules! newer {
-    ($request:ident) => {
-        Newer::default()
-    };
-    ($request:ident $of:path) => {
-        $of(&$request)
-    };
-}
-
-macro_rules! calls {
-    ($($kind:ident $name:ident: $request:ident -> $response:ty $(, unless older: $newer:path)?;)*) => {
-        impl Client {
-            $(#[doc = concat!("Sends a [`", stringify!($request), "`](pb::", stringify!($request), ").")]
-            pub async fn $name(&mut self, request: pb::$request) -> Result<$response, Error> {
-                // Requests carry whole specs: on the heap, commands stay small.
-                let newer = newer!(request $($newer)?);
-                Box::pin(self.call(CallKind::$kind, newer, request, async |mut control: Control, request| {
-                    control.$name(request).await
-                }))
-                .await
-            })*
-        }
-    };
-}
-
-calls! {
-    Write create_service: CreateServiceRequest -> pb::CreateServiceResponse, unless older: older::in_create;
-    Write update_service: UpdateServiceRequest -> pb::UpdateServiceResponse, unless older: older::in_update;
-    Write remove_service: RemoveServiceRequest -> pb::RemoveServiceResponse;
-    Read list_queued_changes: ListQueuedChangesRequest -> pb::ListQueuedChangesResponse;
-    Write withdraw_queued_changes: WithdrawQueuedChangesRequest -> pb::WithdrawQueuedChangesResponse;
-    Read get_service: GetServiceRequest -> pb::GetServiceResponse;
-    Read list_services: ListServicesRequest -> pb::ListServicesResponse;
-    Read list_tasks: ListTasksRequest -> pb::ListTasksResponse;
-    Read watch_service: WatchServiceRequest -> Streaming<pb::WatchServiceResponse>;
-    Read list_nodes: ListNodesRequest -> pb::ListNodesResponse;
-    Read get_node: GetNodeRequest -> pb::GetNodeResponse;
-    Write update_node: UpdateNodeRequest -> pb::UpdateNodeResponse;
-    Write remove_node: RemoveNodeRequest -> pb::RemoveNodeResponse;
-    Read get_cluster: GetClusterRequest -> pb::GetClusterResponse;
-    Write get_token: GetTokenRequest -> pb::GetTokenResponse;
-    Write roll_back_service: RollBackServiceRequest -> pb::RollBackServiceResponse;
-    Write steer_rollout: SteerRolloutRequest -> pb::SteerRolloutResponse;
-    Read list_revisions: ListRevisionsRequest -> pb::ListRevisionsResponse;
-    Write update_cluster: UpdateClusterRequest -> pb::UpdateClusterResponse;
-    Read explain: ExplainRequest -> pb::ExplainResponse;
-    Read forecast: ForecastRequest -> pb::ForecastResponse, unless older: older::in_forecast;
-    Read logs: LogsRequest -> Streaming<pb::LogsResponse>, unless older: older::in_logs;
-    Read list_managers: ListManagersRequest -> pb::ListManagersResponse;
-    Write change_manager: ChangeManagerRequest -> pb::ChangeManagerResponse;
-    Read save_snapshot: SaveSnapshotRequest -> Streaming<pb::SaveSnapshotResponse>;
-    Read get_security: GetSecurityRequest -> pb::GetSecurityResponse;
-    Write update_security: UpdateSecurityRequest -> pb::UpdateSecurityResponse;
-    Write get_unlock_key: GetUnlockKeyRequest -> pb::GetUnlockKeyResponse;
-    Write rotate_ca: RotateCaRequest -> pb::RotateCaResponse;
-    Write create_user: CreateUserRequest -> pb::CreateUserResponse;
-    Read list_users: ListUsersRequest -> pb::ListUsersResponse;
-    Write revoke_user: RevokeUserRequest -> pb::RevokeUserResponse;
-    Read list_logins: ListLoginsRequest -> pb::ListLoginsResponse;
-    Write set_login: SetLoginRequest -> pb::SetLoginResponse;
-    Read list_networks: ListNetworksRequest -> pb::ListNetworksResponse;
-    Write create_network: CreateNetworkRequest -> pb::CreateNetworkResponse;
-    Write update_network: UpdateNetworkRequest -> pb::UpdateNetworkResponse;
-    Write remove_network: RemoveNetworkRequest -> pb::RemoveNetworkResponse;
-    Read list_routes: ListRoutesRequest -> pb::ListRoutesResponse;
-    Write pause_host: PauseHostRequest -> pb::PauseHostResponse;
-    Write set_route_certificate: SetRouteCertificateRequest -> pb::SetRouteCertificateResponse;
-    Write retry_route_certificate: RetryRouteCertificateRequest -> pb::RetryRouteCertificateResponse;
-    Read get_route_ca: GetRouteCaRequest -> pb::GetRouteCaResponse;
-    Read get_ingress_settings: GetIngressSettingsRequest -> pb::GetIngressSettingsResponse;
-    Write update_ingress_settings: UpdateIngressSettingsRequest -> pb::UpdateIngressSettingsResponse;
-    Write set_hook: SetHookRequest -> pb::SetHookResponse;
-    Read list_volumes: ListVolumesRequest -> pb::ListVolumesResponse;
-    Write create_volume: CreateVolumeRequest -> pb::CreateVolumeResponse, unless older: older::in_create_volume;
-    Write update_volume: UpdateVolumeRequest -> pb::UpdateVolumeResponse, unless older: older::in_update_volume;
-    Write remove_volume: RemoveVolumeRequest -> pb::RemoveVolumeResponse;
-    Write move_volume: MoveVolumeRequest -> pb::MoveVolumeResponse;
-    Write reset_volume: ResetVolumeRequest -> pb::ResetVolumeResponse;
-    Write finish_volume: FinishVolumeRequest -> pb::FinishVolumeResponse;
-    Write back_up_volume: BackUpVolumeRequest -> pb::BackUpVolumeResponse;
-    Read list_backups: ListBackupsRequest -> pb::ListBackupsResponse;
-    Write restore_volume: RestoreVolumeRequest -> pb::RestoreVolumeResponse;
-    Write take_over_volume: TakeOverVolumeRequest -> pb::TakeOverVolumeResponse;
-    Write roll_back_data: RollBackDataRequest -> pb::RollBackDataResponse;
-    Read get_data_settings: GetDataSettingsRequest -> pb::GetDataSettingsResponse;
-    Write update_data_settings: UpdateDataSettingsRequest -> pb::UpdateDataSettingsResponse;
-    Read get_backup_key: GetBackupKeyRequest -> pb::GetBackupKeyResponse;
-    Read list_files: ListFilesRequest -> pb::ListFilesResponse;
-    Write create_file: CreateFileRequest -> pb::CreateFileResponse;
-    Write update_file: UpdateFileRequest -> pb::UpdateFileResponse;
-    Write remove_file: RemoveFileRequest -> pb::RemoveFileResponse;
-    Read read_config: ReadConfigRequest -> pb::ReadConfigResponse;
-    Read list_images: ListImagesRequest -> pb::ListImagesResponse;
-    Write remove_images: RemoveImagesRequest -> pb::RemoveImagesResponse;
 }
 
 impl Client {

@@ -131,7 +131,7 @@ fn progress(
         Work::Backup => (&backups.backed_up, "backup"),
         Work::Verify => (&backups.checked, "trial restore"),
     };
-    match begun.outcome(last.as_ref()) {
+    match begun.outcome(last.as_ref(), !backups.running.is_empty()) {
         Some(ended) if ended.error.is_empty() => Ok(Progress::Done(backups.last.map(Into::into))),
         Some(ended) => {
             Err(Error::refused(format!("the {what} of {shown} failed")).cause(ended.error.clone()))

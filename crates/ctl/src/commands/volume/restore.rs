@@ -160,7 +160,7 @@ pub fn progress(
     shown: &str,
     part: &VolumePart,
 ) -> Result<Progress<VolumePart>, Error> {
-    match begun.outcome(part.restored.as_ref()) {
+    match begun.outcome(part.restored.as_ref(), part.restoring) {
         Some(ended) if ended.error.is_empty() => Ok(Progress::Done(part.clone())),
         Some(ended) => {
             let failed =

@@ -156,9 +156,10 @@ pub struct Begun {
 }
 
 impl Begun {
-    /// Only the last outcome is kept, and one of a later try may have replaced this one's.
-    pub fn outcome(self, last: Option<&WorkOutcome>) -> Option<&WorkOutcome> {
-        last.filter(|outcome| outcome.ticket == self.ticket || outcome.at_ms > self.at_ms)
+    /// Only the last outcome is kept, and that of a later try may have replaced this one's. The managers' clocks
+    /// differ, so the time counts only when nothing is under way.
+    pub fn outcome(self, last: Option<&WorkOutcome>, is_busy: bool) -> Option<&WorkOutcome> {
+        last.filter(|last| last.ticket == self.ticket || !is_busy && last.at_ms > self.at_ms)
     }
 }
 

@@ -63,10 +63,11 @@ pub async fn run(
     costs.extend(plan.parts.into_iter().map(|part| cost(&part.into(), &zone, now_ms)));
     args.consent.ask(&mut invocation.printer, &costs)?;
     let taken = client.roll_back_data(RollBackDataRequest { dry_run: false, ..request }).await?;
-    let begun = Begun { ticket: taken.ticket, at_ms: invocation.clock.now_ms() };
+    let at_ms = invocation.clock.now_ms();
     let parts: Vec<PartView> = taken.parts.into_iter().map(PartView::from).collect();
     let mut done = !args.patience.is_detached();
-    for PartView { part: shown, .. } in &parts {
+    for (place, PartView { part: shown, .. }) in (0..).zip(&parts) {
+        let begun = Begun { ticket: taken.ticket.wrapping_add(place), at_ms };
         let look = |_: &Volume, part: &VolumePart| progress(begun, shown, part);
         done = done && Watch::from(&args.patience).part(shown, invocation, look).await?.is_some();
     }

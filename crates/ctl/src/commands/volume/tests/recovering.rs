@@ -46,7 +46,12 @@ fn run(parts: &[VolumePart], line: &str) -> (Ran, FakeManager) {
                 snapshot: Some(SNAPSHOT),
                 set_aside: Some(aside()),
             };
-            Ok(RollBackDataResponse { version: 5, revision: 6, parts: vec![part], ticket: TICKET })
+            Ok(RollBackDataResponse {
+                version: 5,
+                revision: 6,
+                parts: vec![part.clone(), part],
+                ticket: TICKET,
+            })
         });
     crate::testing::run(script, &line.split(' ').collect::<Vec<_>>())
 }
@@ -193,8 +198,10 @@ fn a_rollback_with_data_shows_its_plan_first() {
     let (ran, manager) = run(&[on_btrfs()], "service rollback --with-data postgres");
     has(&ran.err, &["revision 6", "before revision 7", "12 minutes are kept as db/1~7", "--yes"]);
     assert_eq!(asked(manager), [(4, true)]);
-    let failed = VolumePart { restored: ended(TICKET, "no such snapshot"), ..on_btrfs() };
-    let (ran, manager) = run(&[failed], "service rollback --with-data -y postgres");
+    // Each part has the next ticket.
+    let first = VolumePart { restored: ended(TICKET, ""), ..on_btrfs() };
+    let failed = VolumePart { restored: ended(TICKET + 1, "no such snapshot"), ..on_btrfs() };
+    let (ran, manager) = run(&[first, failed], "service rollback --with-data -y postgres");
     assert!(ran.code == 1 && ran.err.contains("no such snapshot"), "{}", ran.err);
     assert_eq!(asked(manager), [(4, true), (4, false)]);
 }
