@@ -135,6 +135,11 @@ fn refusals_name_the_flag_and_the_fix() {
         ),
         ("clusterctl node drain --deadline -1m n1", "--deadline", "1m30s"),
         ("clusterctl cluster update --strategy random", "--strategy", "bin-pack"),
+        ("clusterctl volume create --max-loss 0 db", "--max-loss", "synchronous replication"),
+        ("clusterctl volume create --live db", "--from", "required"),
+        ("clusterctl volume update --copies 3 db", "--copies", "write 2"),
+        ("clusterctl volume restore --at noon db", "--at", "your local time"),
+        ("clusterctl volume restore --at 1h --snapshot 2 db", "--snapshot", "cannot be used"),
         ("clusterctl --timeout soon node ls", "--timeout", "5s"),
     ] {
         let (said, code) = refused(line);

@@ -158,7 +158,7 @@ pub async fn stored(text: &str, invocation: &Invocation) -> Result<ListBackupsRe
 }
 
 pub async fn list(args: &ListArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    // Within the usual time.
+    // Managers that cannot be reached are found out here, without the longer wait.
     invocation.client()?.refuse_unless_protects_volumes().await?;
     let ListBackupsResponse { part, backups, repository } = stored(&args.part, invocation).await?;
     let view =

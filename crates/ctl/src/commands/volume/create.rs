@@ -8,10 +8,9 @@ use cluster_pb::control::v1::{CreateVolumeRequest, Volume};
 use cluster_pb::types::v1::VolumeSpec;
 use tokio::signal::unix::SignalKind;
 
-use super::waiting::{Wait, Watch};
+use super::waiting::Watch;
 use super::{importing, protection};
 use crate::invocation::Invocation;
-use crate::output::Format;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -85,7 +84,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let request = CreateVolumeRequest { name, spec: Some(spec), from_node, from_path, live };
     invocation.client()?.create_volume(request).await?;
     if let Some(from) = &args.from {
-        let watch = Watch::from(Wait { detach: args.detach, quiet: false, output: Format::Table });
+        let watch = Watch::new(args.detach, false);
         let stage = format!("{from} is being copied");
         let look = |volume: &Volume| importing::progress(volume, &stage, live);
         let copied = watch.volume(&args.name, invocation, look).await?;

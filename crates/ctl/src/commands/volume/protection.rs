@@ -101,6 +101,10 @@ impl ProtectionView {
         self.copies > 1 || self.snapshots > 0
     }
 
+    fn stops_for_backups(&self) -> bool {
+        self.backup_stop && self.backup_command.is_none() && !self.needs_btrfs()
+    }
+
     /// Keys with their values, as users write them.
     pub fn written(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
         KEYS.into_iter().zip([
@@ -187,12 +191,6 @@ impl Costs {
     fn grave(&mut self, line: String) {
         self.lines.push(line);
         self.needs_consent = true;
-    }
-}
-
-impl ProtectionView {
-    fn stops_for_backups(&self) -> bool {
-        self.backup_stop && self.backup_command.is_none() && !self.needs_btrfs()
     }
 }
 

@@ -92,6 +92,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let (shown, earlier) = Earlier::find(args, named, aside, &volumes, invocation).await?;
     let target = Target::of(shown, &volumes);
     let costs = costs::of(args, &target, &earlier, invocation.clock.now_ms())?;
+    // A new volume stops nobody and replaces nothing.
     let consent = Consent { yes: args.consent.yes || args.as_volume.is_some() };
     consent.ask(&mut invocation.printer, &costs)?;
     let (volume, part) = part(&target.shown);

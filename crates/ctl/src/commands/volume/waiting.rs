@@ -50,7 +50,7 @@ pub struct Watch {
 
 impl From<Wait> for Watch {
     fn from(wait: Wait) -> Self {
-        Self { detach: wait.detach, quiet: wait.quiet, held_max: ABSENCE }
+        Self::new(wait.detach, wait.quiet)
     }
 }
 
@@ -62,6 +62,10 @@ impl From<&Patience> for Watch {
 }
 
 impl Watch {
+    pub fn new(detach: bool, quiet: bool) -> Self {
+        Self { detach, quiet, held_max: ABSENCE }
+    }
+
     /// Looks at a volume until the work is done. None: the user does not wait.
     pub async fn volume<T>(
         self,

@@ -14,7 +14,8 @@ pub struct Data {
     #[arg(long, value_name = "TARGET|off")]
     backup_to: Option<String>,
 
-    /// Secret with lines KEY=VALUE for that target, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; '': none
+    /// Secret with lines KEY=VALUE for that target: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
+    /// SSH_PRIVATE_KEY (in base64) and SSH_HOST_KEY; '': none
     #[arg(long, value_name = "SECRET")]
     backup_credentials: Option<String>,
 
