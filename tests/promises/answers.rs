@@ -68,7 +68,7 @@ const COMMANDS: &[(&str, &str, Words)] = &[
     ("volume inspect", "text", Words::Chosen),
     ("volume ls", "", Words::Chosen),
     ("volume restore", "--yes --detach text", Words::Chosen),
-    ("volume takeover", "--yes --detach text", Words::Chosen),
+    ("volume takeover", "--yes --detach text/text", Words::Chosen),
     ("volume verify", "--detach text", Words::Chosen),
 ];
 
