@@ -121,9 +121,9 @@ pub struct Cli {
 /// be off: they cannot come back with their old folders, but may join again with empty ones. Workers
 /// come back by themselves and their containers run on.
 #[derive(Clone, Debug, Args)]
-#[command(group(ArgGroup::new("source").args(["from_data", "from_snapshot"]).required(true)))]
+#[command(group(ArgGroup::new("source").args(["from_data", "from_snapshot", "from_backup"]).required(true)))]
 pub struct Recover {
-    /// Data folder of the manager that survived, or a new folder with --from-snapshot
+    /// Data folder of the manager that survived, or a new folder with --from-snapshot and --from-backup
     #[arg(long, value_name = "DIR", env = "CLUSTER_MANAGER_DATA_DIR")]
     pub data_dir: PathBuf,
 
@@ -138,6 +138,22 @@ pub struct Recover {
     /// From a file that `clusterctl cluster snapshot save` or the schedule wrote
     #[arg(long, value_name = "FILE")]
     pub from_snapshot: Option<PathBuf>,
+
+    /// From the newest state that was stored with the backups, at the target of `clusterctl cluster update --backup-to`
+    #[arg(long, value_name = "TARGET", requires = "key")]
+    pub from_backup: Option<String>,
+
+    /// File with what `clusterctl cluster backup-key` printed
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["from_data", "from_snapshot"])]
+    pub key: Option<PathBuf>,
+
+    /// File with the target's credentials, as lines KEY=VALUE
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["from_data", "from_snapshot"])]
+    pub credentials: Option<PathBuf>,
+
+    /// All workers are gone for good: remove them, and restore volumes from their newest backups on new ones
+    #[arg(long)]
+    pub machines_are_lost: bool,
 
     /// Address and port (7100 if none is given) at which others will reach this manager [default: as before]
     #[arg(long, value_name = "IP[:PORT]", value_parser = address::of_manager)]
@@ -172,7 +188,7 @@ pub enum Program {
     Run(Box<Cli>),
     Init(Box<Init>),
     Join(Box<Join>),
-    Recover(Recover),
+    Recover(Box<Recover>),
     Unlock(Unlock),
 }
 
@@ -209,7 +225,9 @@ impl Program {
             Some(("join", matches)) => {
                 Join::from_arg_matches(matches).map(Box::new).map(Self::Join)
             }
-            Some(("recover", matches)) => Recover::from_arg_matches(matches).map(Self::Recover),
+            Some(("recover", matches)) => {
+                Recover::from_arg_matches(matches).map(Box::new).map(Self::Recover)
+            }
             Some(("unlock", matches)) => Unlock::from_arg_matches(matches).map(Self::Unlock),
             _ => {
                 written_for_nothing(&matches)?;
@@ -305,6 +323,9 @@ mod tests {
         assert!(parse("cluster-manager recover --data-dir d").is_err(), "from what?");
         let both = "cluster-manager recover --data-dir d --from-data --from-snapshot f";
         assert!(parse(both).is_err());
+        let from = |source: &str| parse(&format!("cluster-manager recover --data-dir d {source}"));
+        assert!(from("--from-backup /b --key k --credentials c --machines-are-lost").is_ok());
+        assert!(from("--from-backup /b").is_err() && from("--from-data --key k").is_err());
         assert!(parse("cluster-manager --data-dir d recover --from-data").is_err());
         let at = |address: &str| {
             parse(&format!(

@@ -11,6 +11,7 @@ mod networks;
 mod planning;
 mod report_live_nodes;
 mod scaling;
+pub mod state_backup;
 mod transfers;
 mod withdrawn;
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use cluster_model::{Command, State};
 use cluster_planner::Now;
 
+use super::state_backup::StateBackups;
 use crate::context::Context;
 use crate::ids::mint;
 
@@ -13,9 +14,12 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 pub async fn run(context: Context) -> anyhow::Result<()> {
     let leads_since = Instant::now();
+    let mut state_backups = StateBackups::default();
     loop {
         tokio::time::sleep(PERIOD).await;
-        let state = context.raft.view().state;
+        let view = context.raft.view();
+        state_backups.look(&context, &view);
+        let state = view.state;
         for command in cluster_planner::transfers::stranded(&state, context.clock.now_ms()) {
             match context.propose(command).await {
                 Ok(_) => tracing::info!("data of volumes stays where it is: a node went down"),

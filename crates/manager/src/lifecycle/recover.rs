@@ -1,6 +1,6 @@
 //! `cluster-manager recover`: a new beginning after most managers were lost for good.
 //!
-//! *Flow:* `source` reads what there is, from a survivor's folder or a snapshot; `report` prints what
+//! *Flow:* `source` reads what there is, from a survivor's folder, a snapshot or the backups; `report` prints what
 //! will be kept, lost and dropped; with --yes `folder` founds a manager with a new id whose group is
 //! itself alone. At its first start that manager writes one entry (`Command::Recover`) which names
 //! it as the only manager, and then serves.
@@ -13,6 +13,7 @@
 //! *On failure:* nothing of the old folder is changed before everything new is durable; the swap is
 //! finished by the next `recover` or start. What was there stays beside, renamed.
 
+mod backup;
 mod folder;
 mod report;
 mod source;
@@ -58,16 +59,20 @@ fn recover(cli: &Recover, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
         ));
         return Ok(());
     }
-    let source = match &cli.from_snapshot {
-        Some(file) => source::from_snapshot(cli, file)?,
-        None => source::from_data(cli)?,
+    let source = match cli.from_data {
+        true => source::from_data(cli)?,
+        false => source::from_snapshot(cli)?,
     };
+    let state = source.going_on(cli.machines_are_lost)?;
     say(&report::before(cli, &source));
+    if cli.machines_are_lost {
+        say(&report::volumes(&state));
+    }
     if !cli.yes {
         say("Nothing was changed; add --yes to do it.");
         return Ok(());
     }
-    folder::found(dir, &source)?;
+    folder::found(dir, &source, &state)?;
     finish_swap(dir)?;
     drop(lock);
     say(&report::after(cli, &source));

@@ -8,6 +8,7 @@ mod files;
 mod harness;
 
 mod api;
+mod backups;
 mod certificates;
 mod images;
 mod leases;

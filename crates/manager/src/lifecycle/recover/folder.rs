@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail};
 use cluster_archive::state_hash;
 use cluster_daemon::{date_ms, fsx};
 use cluster_identity::{Ca, DEFAULT_VALIDITY, Role, SecretPem, Subject, now_unix};
-use cluster_model::Manager;
+use cluster_model::{Manager, State};
 use cluster_raft::offline;
 use serde::{Deserialize, Serialize};
 
@@ -52,13 +52,11 @@ pub fn pending(data_dir: &Path) -> anyhow::Result<Option<Pending>> {
 }
 
 /// Writes the new manager's log, certificate and context, reads its state again and compares.
-pub fn found(data_dir: &Path, source: &Source) -> anyhow::Result<()> {
+pub fn found(data_dir: &Path, source: &Source, state: &State) -> anyhow::Result<()> {
     let making = data_dir.join(MAKING);
     // `run` has removed what an earlier recovery left.
     fs::create_dir(&making).with_context(|| format!("cannot make {}", making.display()))?;
     let Source { cluster_id, node_id, manager, begins, .. } = source;
-    let mut state = source.state.clone();
-    state.recover_volumes(begins.index);
     let cluster = state.cluster().context("there is no cluster in the state")?;
     let raft = raft_dir(&making);
     // One from a snapshot is locked, where that is wished, once the manager runs and knows the state.
@@ -69,10 +67,10 @@ pub fn found(data_dir: &Path, source: &Source) -> anyhow::Result<()> {
     }
     let ring = Some(keys.ring());
     let voter = (*node_id, manager.address.as_str());
-    offline::found(&raft, *cluster_id, voter, &state, *begins, ring.clone())
+    offline::found(&raft, *cluster_id, voter, state, *begins, ring.clone())
         .with_context(|| format!("cannot write {}", raft.display()))?;
     let written = offline::read(&raft, *cluster_id, *node_id, ring)?;
-    if state_hash(&written.state)? != state_hash(&state)? {
+    if state_hash(&written.state)? != state_hash(state)? {
         bail!("what was written to {} does not read as the same state", raft.display());
     }
     let key = SecretPem::new(cluster.ca_key.expose());

@@ -3,7 +3,9 @@
 use std::fmt::Write as _;
 
 use cluster_daemon::date_ms;
-use cluster_model::{Manager, NodeState};
+use cluster_model::volume::backups::Method;
+use cluster_model::volume::{Part, PartName};
+use cluster_model::{Manager, NodeState, State};
 
 use super::source::{Kind, Source};
 use crate::cli::Recover;
@@ -86,6 +88,10 @@ pub fn before(cli: &Recover, source: &Source) -> String {
             "this manager was removed from the cluster: the others may hold a newer state",
         );
     }
+    let own = state.data_settings().backup_to.trim_end_matches('/');
+    if cli.from_backup.as_ref().is_some_and(|target| target.trim_end_matches('/') != own) {
+        line("beware", &format!("the cluster itself looks for its backups at {own}"));
+    }
     for (place, manager) in source.dropped.iter().enumerate() {
         let label = if place == 0 { "dropped" } else { "" };
         line(label, &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address));
@@ -108,6 +114,49 @@ pub fn before(cli: &Recover, source: &Source) -> String {
     text
 }
 
+/// What becomes of each part in a state whose machines were lost.
+pub fn volumes(state: &State) -> String {
+    let mut text =
+        "All workers are removed; they must be off for good. The data of volumes:\n".to_owned();
+    for (name, volume) in state.volumes() {
+        for (part_name, part) in
+            volume.parts.iter().filter(|(name, _)| !matches!(name, PartName::Node(_)))
+        {
+            // Writing to a String cannot fail.
+            let _ = writeln!(text, "  {:<24} {}", format!("{name}/{part_name}"), fate(part));
+        }
+    }
+    text + "Parts of nodes, plain folders and binds have no backups, and begin empty.\n"
+}
+
+fn fate(part: &Part) -> String {
+    let known = part.backups.last.as_ref().map(|last| {
+        let age = span(date_ms().saturating_sub(last.at_ms));
+        (last.method, format!("{} ({}, {age} old)", last.id, last.method.name()))
+    });
+    match (part.restore.is_some(), known) {
+        (true, Some((_, known))) => {
+            format!("comes back from its newest backup: {known}, or a later one")
+        }
+        (true, None) => {
+            "comes back from its newest backup, if one was made after this state".to_owned()
+        }
+        (false, Some((Method::Dump, known))) => {
+            format!(
+                "has the backup {known}, which needs `clusterctl volume restore --restore-command`"
+            )
+        }
+        (false, Some((_, known))) => {
+            format!("has the backup {known}, which needs `clusterctl volume restore`")
+        }
+        (false, None) if part.lost => {
+            "has no backup: its tasks wait until `clusterctl volume reset` lets them begin empty"
+                .to_owned()
+        }
+        (false, None) => "has no backup, and begins empty".to_owned(),
+    }
+}
+
 /// What to do next.
 pub fn after(cli: &Recover, source: &Source) -> String {
     let dir = cli.data_dir.display();
@@ -117,11 +166,15 @@ pub fn after(cli: &Recover, source: &Source) -> String {
         }
         None => "",
     };
+    let workers = match cli.machines_are_lost {
+        true => "And new workers:         clusterctl cluster token --role worker",
+        false => "Workers come back by themselves; their containers run on.",
+    };
     format!(
         "Recovered: state hash {} as of index {}.\n\
          Start the manager:       cluster-manager --data-dir {dir} --listen {address} --name {name}\n\
          Then join others anew:   clusterctl cluster token --role manager\n\
-         Workers come back by themselves; their containers run on.\n\
+         {workers}\n\
          {dir}/admin.json is a key to everything: take it away once it is imported.{lock}",
         source.hash,
         source.index,

@@ -2,13 +2,13 @@
 
 use std::fs::File;
 use std::io::BufReader;
-use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use cluster_archive::{SavedManager, state_hash};
 use cluster_daemon::date_ms;
 use cluster_identity::{Identity, Role, UnlockKey};
-use cluster_model::{ClusterId, Manager, NodeId, State};
+use cluster_model::volume::change::DataChange;
+use cluster_model::{ClusterId, Command, Manager, NodeId, State};
 use cluster_raft::RaftNode;
 
 use crate::cli::Recover;
@@ -49,6 +49,22 @@ pub enum Kind {
         created_at_ms: u64,
         program: String,
     },
+}
+
+impl Source {
+    /// The state that the new manager begins with. Machines are lost here and not by an entry of its log: so that
+    /// happens once, and before any worker can join.
+    pub fn going_on(&self, machines_are_lost: bool) -> anyhow::Result<State> {
+        let mut state = self.state.clone();
+        state.recover_volumes(self.begins.index);
+        if machines_are_lost {
+            let command =
+                Command::ChangeData { change: DataChange::LoseMachines, at_ms: date_ms() };
+            let applied = cluster_model::apply(&mut state, self.begins.index, &command);
+            applied.reply.context("cannot give the machines up (--machines-are-lost)")?;
+        }
+        Ok(state)
+    }
 }
 
 /// The folder of a manager that survived.
@@ -105,8 +121,8 @@ pub fn from_data(cli: &Recover) -> anyhow::Result<Source> {
     Ok(source)
 }
 
-/// A snapshot, for a folder that is empty yet.
-pub fn from_snapshot(cli: &Recover, file: &Path) -> anyhow::Result<Source> {
+/// A snapshot from a file or from the backups, for a folder that is empty yet.
+pub fn from_snapshot(cli: &Recover) -> anyhow::Result<Source> {
     let dir = &cli.data_dir;
     if Identity::path(dir).exists() || RaftNode::has_state(&OsDisk, &raft_dir(dir))? {
         bail!(
@@ -119,14 +135,24 @@ pub fn from_snapshot(cli: &Recover, file: &Path) -> anyhow::Result<Source> {
         Some(name) => name.clone(),
         None => crate::lifecycle::identity::host_name()?,
     };
+    let option = if cli.from_backup.is_some() { "--from-backup" } else { "--from-snapshot" };
     let Some(address) = cli.advertise else {
         bail!(
-            "--advertise is needed with --from-snapshot: IP:PORT at which others will reach this manager"
+            "--advertise is needed with {option}: IP:PORT at which others will reach this manager"
         );
     };
-    let opened = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
-    let (header, state) = cluster_archive::read(BufReader::new(opened))
-        .with_context(|| format!("cannot use {} (--from-snapshot)", file.display()))?;
+    let (read, from) = match (&cli.from_backup, &cli.from_snapshot) {
+        (Some(target), _) => {
+            (cluster_archive::read(&super::backup::fetch(cli, target)?[..]), target.clone())
+        }
+        (None, Some(file)) => {
+            let opened =
+                File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
+            (cluster_archive::read(BufReader::new(opened)), file.display().to_string())
+        }
+        (None, None) => bail!("--from-data, --from-snapshot or --from-backup is needed"),
+    };
+    let (header, state) = read.with_context(|| format!("cannot use {from} ({option})"))?;
     let cluster = state.cluster().context("the snapshot holds no cluster")?;
     let cluster_id = cluster.id;
     let dropped = members(&state, None);

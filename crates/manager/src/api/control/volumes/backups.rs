@@ -6,19 +6,21 @@ use cluster_model::State;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::backups::{Method, Work};
 use cluster_model::volume::change::{DataChange, Earlier, PartAt, PartChange};
-use cluster_model::volume::protection::Protection;
+use cluster_model::volume::protection::{DataSettings, Protection};
 use cluster_model::volume::{PartName, Per, VolumeSpec};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::dispatcher::v1::{ImageRequest, image_request::Ask};
 use cluster_planner::data::group::Groups;
 use cluster_planner::data::{backups, node_for_restore};
+use cluster_restic::{Invalid, Target};
 use cluster_wire::{Code, Failure};
 
 use super::{change, find_part, part_at, refuse_plain, worker};
 use crate::context::Context;
 use crate::dispatch::volumes::repository;
 use crate::ids::{self, mint};
+use crate::leader::state_backup::credentials;
 
 /// For a worker to read the list of a repository.
 const LISTING: Duration = Duration::from_secs(25);
@@ -50,12 +52,36 @@ pub async fn update_data_settings(
     if volume_copies.is_some_and(|copies| !(1..=2).contains(&copies)) {
         return Err(Failure::new(Code::InvalidField, "field `volume_copies`: write 1 or 2"));
     }
+    if backup_to.is_some() || backup_credentials.is_some() {
+        let state = context.read(false).await?.state;
+        let mut settings = state.data_settings().clone();
+        settings.backup_to = backup_to.clone().unwrap_or(settings.backup_to);
+        settings.backup_credentials =
+            backup_credentials.clone().unwrap_or(settings.backup_credentials);
+        check_target(&state, &settings)?;
+    }
     let second_copy = volume_copies.map(|copies| copies == 2);
     let key = Secret::new(ids::request_id() + &ids::request_id());
     change(context, DataChange::Settings { backup_to, backup_credentials, second_copy, key })
         .await?;
     tracing::info!("settings for the data of volumes changed");
     Ok(pb::UpdateDataSettingsResponse {})
+}
+
+/// Refuses now what restic would be refused at the first backup. What `apply` refuses is left to it.
+fn check_target(state: &State, settings: &DataSettings) -> Result<(), Failure> {
+    let credentials = credentials(state, settings);
+    let is_missing = credentials.is_none() && !settings.backup_credentials.is_empty();
+    if settings.backup_to.is_empty()
+        || is_missing
+        || cluster_model::validate::data_settings(settings).is_err()
+    {
+        return Ok(());
+    }
+    Target::new(&settings.backup_to, credentials.unwrap_or_default()).map(drop).map_err(|invalid| {
+        let field = if invalid == Invalid::Address { "backup_to" } else { "backup_credentials" };
+        Failure::new(Code::InvalidField, format!("field `{field}`: {invalid}"))
+    })
 }
 
 pub async fn get_backup_key(

@@ -1,0 +1,141 @@
+//! Stores the state beside the backups of volumes, so that a target and its key bring the whole cluster back.
+//!
+//! It has no task or timer of its own: in a cluster without a target nothing runs. *On failure* the reason goes into
+//! the state, where `cluster info` finds it.
+
+mod schedule;
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use anyhow::Context as _;
+use cluster_archive::Header;
+use cluster_daemon::{chain, date_ms};
+use cluster_model::secrets::FileKind;
+use cluster_model::volume::change::DataChange;
+use cluster_model::volume::protection::{DataSettings, state_repository};
+use cluster_model::{Command, State};
+use cluster_raft::View;
+use cluster_restic::{Error, Keep, Label, Repository, Target};
+use tokio::task::JoinSet;
+
+use self::schedule::{Marks, Schedule};
+use crate::context::Context;
+
+/// In each snapshot: what `recover --from-snapshot` reads.
+pub const FILE: &str = "state.snapshot";
+pub const METHOD: &str = "state";
+const KEEP: Keep = Keep { last: 10, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
+/// Pruning costs more than storing, so it waits until there are so many.
+const SNAPSHOTS_MAX: usize = 60;
+
+/// Of one term of leadership. Dropping it ends restic.
+#[derive(Default)]
+pub struct StateBackups {
+    schedule: Schedule,
+    /// At most one; whether it went well.
+    running: JoinSet<bool>,
+    /// [`Marks::access`] of that one.
+    access: u64,
+}
+
+impl StateBackups {
+    /// Begins one if it is due. To be called about every second.
+    pub fn look(&mut self, context: &Context, view: &View) {
+        let settings = view.state.data_settings();
+        if settings.backup_to.is_empty() && self.running.is_empty() {
+            return;
+        }
+        let (marks, now_ms) = (marks(&view.state), context.clock.now_ms());
+        if let Some(ended) = self.running.try_join_next() {
+            self.schedule.ended(ended.unwrap_or(false), now_ms);
+        }
+        if marks.access != self.access {
+            self.running.abort_all();
+        }
+        if self.running.is_empty()
+            && !settings.backup_to.is_empty()
+            && self.schedule.begins(marks, now_ms)
+        {
+            self.access = marks.access;
+            self.running.spawn(store_and_record(context.clone(), view.clone(), now_ms));
+        }
+    }
+}
+
+/// The content of the secret that the settings name.
+pub fn credentials<'a>(state: &'a State, settings: &DataSettings) -> Option<&'a [u8]> {
+    let secret = state.file(FileKind::Secret, &settings.backup_credentials)?;
+    Some(secret.contents.get(&secret.newest())?.expose())
+}
+
+fn marks(state: &State) -> Marks {
+    let [mut access, mut backups, mut wishes] = [(); 3].map(|()| DefaultHasher::new());
+    let settings = state.data_settings();
+    (&settings.backup_to, credentials(state, settings)).hash(&mut access);
+    for (_, volume) in state.volumes() {
+        let newest = volume.parts.values().filter_map(|part| part.backups.last.as_ref());
+        newest.for_each(|backup| backup.id.hash(&mut backups));
+        let protection = &volume.spec.protection;
+        (volume.id, volume.spec.size_bytes, &protection.restore_command).hash(&mut wishes);
+    }
+    for service in state.services() {
+        (service.id, service.revision, service.removed).hash(&mut wishes);
+    }
+    state.files().for_each(|(_, _, file)| (file.id, file.newest()).hash(&mut wishes));
+    Marks { access: access.finish(), backups: backups.finish(), wishes: wishes.finish() }
+}
+
+async fn store_and_record(context: Context, view: View, at_ms: u64) -> bool {
+    let target = view.state.data_settings().backup_to.clone();
+    let error = Box::pin(store(&context, view)).await.err().map(|error| chain(error.as_ref()));
+    match &error {
+        None => tracing::debug!(target, "the state was stored with the backups"),
+        Some(reason) => tracing::warn!(reason, "the state was not stored with the backups"),
+    }
+    let went_well = error.is_none();
+    let change = DataChange::StateBackedUp { target, error };
+    context.propose(Command::ChangeData { change, at_ms }).await.is_ok() && went_well
+}
+
+async fn store(context: &Context, view: View) -> anyhow::Result<()> {
+    let settings = view.state.data_settings();
+    let credentials = credentials(&view.state, settings).unwrap_or_default();
+    let target = Target::new(&state_repository(&settings.backup_to), credentials)?;
+    let key = settings.backup_key.as_ref().context("the cluster has no key for backups")?;
+    let repository = Repository::new(target, key.expose()).stepping_back();
+    let host = view.state.cluster().context("there is no cluster")?.id.to_string();
+    let earlier = repository.open().await.map_err(|error| explained(&repository, error))?;
+    // In memory: on the manager's disk it would lie in the clear.
+    let saved = context.background.run(move || {
+        let at = (view.term, view.applied_index);
+        let header = Header::of(&view.state, at, date_ms(), env!("CARGO_PKG_VERSION"))?;
+        let mut bytes = Vec::new();
+        cluster_archive::write(&header, &view.state, &mut bytes)?;
+        anyhow::Ok(bytes)
+    });
+    let saved = saved.await??;
+    let label = Label { host: &host, method: METHOD, is_set_aside: false };
+    let stored = repository.store_bytes(label, FILE, &saved).await;
+    stored.map_err(|error| explained(&repository, error))?;
+    if earlier.len() >= SNAPSHOTS_MAX {
+        let forgetting = async {
+            repository.forget(&host, KEEP).await?;
+            repository.prune().await
+        };
+        if let Err(error) = forgetting.await {
+            tracing::warn!(error = chain(&error), "older backups of the state stay for now");
+        }
+    }
+    Ok(())
+}
+
+fn explained(repository: &Repository, error: Error) -> anyhow::Error {
+    match (&error, repository.target().path()) {
+        (Error::Denied { .. }, Some(path)) => anyhow::anyhow!(
+            "{error}; on each manager, give {path} to the user cluster-manager and add ReadWritePaths={path} to its \
+             service",
+            path = path.display()
+        ),
+        _ => error.into(),
+    }
+}

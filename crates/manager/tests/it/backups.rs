@@ -1,0 +1,108 @@
+//! The state goes to the target of backups with the real restic, and a new manager begins from there.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use cluster_pb::control::v1 as control;
+use cluster_pb::types::v1 as types;
+use cluster_wire::Code;
+
+use crate::harness::{Cluster, eventually, refusal};
+
+fn target(backup_to: &str, backup_credentials: Option<&str>) -> control::UpdateDataSettingsRequest {
+    let backup_credentials = backup_credentials.map(str::to_owned);
+    control::UpdateDataSettingsRequest {
+        backup_to: Some(backup_to.into()),
+        backup_credentials,
+        volume_copies: None,
+    }
+}
+
+async fn settings(cluster: &Cluster) -> control::GetDataSettingsResponse {
+    let request = control::GetDataSettingsRequest::default();
+    cluster.control(0).get_data_settings(request).await.unwrap().into_inner()
+}
+
+/// Whether it went well, and all that it said.
+fn recover(cluster: &Cluster, from: &Path, key: &str) -> (bool, String) {
+    let (manager, key_file) = (&cluster.managers[0], from.with_extension("key"));
+    fs::write(&key_file, format!("{key}\n")).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_cluster-manager"));
+    command.args([
+        "recover",
+        "--yes",
+        "--machines-are-lost",
+        "--name",
+        "manager-1",
+        "--advertise",
+        &manager.address,
+    ]);
+    command
+        .arg("--data-dir")
+        .arg(&manager.data)
+        .arg("--from-backup")
+        .arg(from)
+        .arg("--key")
+        .arg(key_file);
+    let output = command.output().unwrap();
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[tokio::test]
+async fn a_cluster_comes_back_from_its_target_and_its_key_without_its_workers() {
+    let mut cluster = Cluster::new().await;
+    let service = cluster.service("web", 1, 0).await;
+    cluster.worker("worker-1").await;
+    let folder = tempfile::tempdir().unwrap();
+    let backups = folder.path().join("backups");
+    cluster.control(0).update_data_settings(target(backups.to_str().unwrap(), None)).await.unwrap();
+    let is_stored = async || (settings(&cluster).await.state_backup_at_ms > 0).then_some(());
+    eventually("a stored state", is_stored).await;
+    let key = cluster.control(0).get_backup_key(control::GetBackupKeyRequest {}).await;
+    let key = key.unwrap().into_inner().key;
+    cluster.managers[0].kill();
+    fs::remove_dir_all(&cluster.managers[0].data).unwrap();
+
+    let (went_well, said) = recover(&cluster, &backups, "another");
+    assert!(!went_well && said.contains("--key does not open"), "{said}");
+    let (went_well, said) = recover(&cluster, &backups, &key);
+    assert!(
+        went_well && said.contains("1 services") && said.contains("All workers are removed"),
+        "{said}"
+    );
+    cluster.managers[0].start_again(&[]);
+    eventually("a leader", async || cluster.info(0).await).await;
+    let nodes = cluster.control(0).list_nodes(control::ListNodesRequest::default()).await;
+    let names: Vec<_> =
+        nodes.unwrap().into_inner().nodes.into_iter().map(|node| node.name).collect();
+    assert_eq!(names, ["manager-1"]);
+    eventually("a task", async || cluster.tasks(0, &service).await.pop()).await;
+}
+
+#[tokio::test]
+async fn credentials_that_do_not_fit_are_refused_and_a_failure_is_recorded() {
+    let cluster = Cluster::new().await;
+    let (kind, content) =
+        (types::FileKind::Secret.into(), b"RESTIC_PASSWORD_COMMAND=true".to_vec());
+    let create =
+        control::CreateFileRequest { kind, name: "keys".into(), content, ..Default::default() };
+    cluster.control(0).create_file(create).await.unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("file");
+    fs::write(&file, "").unwrap();
+    let file = file.to_str().unwrap();
+    let (code, said) =
+        refusal(cluster.control(0).update_data_settings(target(file, Some("keys"))).await);
+    assert!(
+        code == Code::InvalidField && said.contains("may not set RESTIC_PASSWORD_COMMAND"),
+        "{said}"
+    );
+
+    cluster.control(0).update_data_settings(target(file, None)).await.unwrap();
+    let has_failed =
+        async || Some(settings(&cluster).await).filter(|it| !it.state_backup_error.is_empty());
+    let failed = eventually("a failure", has_failed).await;
+    assert!(failed.state_backup_error.contains("not a directory"), "{failed:?}");
+    assert_eq!(failed.state_backup_at_ms, 0);
+}
