@@ -216,3 +216,13 @@ pub fn router(data: &[u8]) {
     fuzzing::probe(data);
     fuzzing::elements(data);
 }
+
+/// The first line is the address, the rest are the credentials.
+pub fn backup_target(data: &[u8]) {
+    let Some((address, credentials)) = text(data).and_then(|text| text.split_once('\n')) else {
+        return;
+    };
+    if let Err(error) = cluster_restic::Target::new(address, credentials.as_bytes()) {
+        assert!(!error.to_string().contains('\n'), "{error}");
+    }
+}

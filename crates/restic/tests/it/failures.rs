@@ -1,12 +1,18 @@
 //! What goes wrong is named, and leaves no snapshot.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use cluster_restic::{Error, Keep, Repository};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::prctl::set_child_subreaper;
+use nix::sys::signal::{Signal, raise};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt as _, repeat};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -47,6 +53,32 @@ async fn a_stream_that_fails_is_empty_or_is_given_up_leaves_no_snapshot_and_no_l
     assert_eq!(locks(folder.path()), 1);
     repository.forget("db-1", Keep { last: 1, ..Keep::default() }).await.unwrap();
     assert_eq!((locks(folder.path()), repository.snapshots().await.unwrap()), (0, Vec::new()));
+}
+
+#[tokio::test]
+async fn a_process_that_is_killed_takes_restic_along_before_that_stores_half_a_stream() {
+    const FOLDER: &str = "FOLDER_OF_THE_KILLED";
+    if let Some(folder) = std::env::var_os(FOLDER) {
+        let folder = Path::new(&folder);
+        let repository = made(folder).await;
+        let die = async {
+            fs::write(folder.join("restic"), fs::read("/proc/thread-self/children").unwrap())
+                .unwrap();
+            raise(Signal::SIGKILL).map_err(|errno| errno.to_string())
+        };
+        let stored = repository.store_stream(LABEL, "dump", repeat(b'x').take(1 << 20), die).await;
+        panic!("still alive: {stored:?}");
+    }
+    // Its orphans are ours then, and can be waited for.
+    set_child_subreaper(true).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let mut again = Command::new(std::env::current_exe().unwrap());
+    let killed = again.arg("a_process_that_is_killed").env(FOLDER, folder.path()).output().unwrap();
+    assert_eq!(killed.status.signal(), Some(Signal::SIGKILL as i32), "{killed:?}");
+    let restic = fs::read_to_string(folder.path().join("restic")).unwrap();
+    let ended = waitpid(Pid::from_raw(restic.trim().parse().unwrap()), None).unwrap();
+    assert!(matches!(ended, WaitStatus::Signaled(_, Signal::SIGKILL, _)), "{ended:?}");
+    assert_eq!(fs::read_dir(folder.path().join("repository/snapshots")).unwrap().count(), 0);
 }
 
 fn locks(folder: &Path) -> usize {

@@ -44,6 +44,29 @@ async fn a_folder_comes_back_as_data_with_owners_modes_links_and_attributes() {
 }
 
 #[tokio::test]
+async fn files_that_come_and_go_meanwhile_do_not_fail_a_backup() {
+    let folder = tempfile::tempdir().unwrap();
+    let from = folder.path().join("from");
+    fs::create_dir(&from).unwrap();
+    fs::write(from.join("stays"), "rows").unwrap();
+    let repository = made(folder.path()).await;
+    let churn = async {
+        for number in 0u64.. {
+            fs::write(from.join((number + 200).to_string()), [1; 1000]).unwrap();
+            let _ = fs::remove_file(from.join(number.to_string()));
+            tokio::task::yield_now().await;
+        }
+    };
+    let id = tokio::select! {
+        stored = repository.store_folder(LABEL, &from, 0) => stored.unwrap(),
+        () = churn => unreachable!(),
+    };
+    let mut stayed = Vec::new();
+    repository.dump(&id, "data/stays", &mut stayed).await.unwrap();
+    assert_eq!(stayed, b"rows");
+}
+
+#[tokio::test]
 async fn only_routine_snapshots_of_the_host_are_forgotten_whatever_their_paths() {
     let folder = tempfile::tempdir().unwrap();
     let repository = made(folder.path()).await;
