@@ -3,6 +3,7 @@
 //! Only this crate knows both sides. Here also: the table of error codes that clients may rely on.
 //! Never here: rules of the domain (they are the model's), transport, I/O.
 
+pub mod backups;
 pub mod contacts;
 pub mod dispatch;
 pub mod error;

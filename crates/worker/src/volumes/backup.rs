@@ -24,6 +24,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::back_up_part::Work;
 use cluster_pb::dispatcher::v1::restore_part::Source;
 use cluster_restic::{Repository, Snapshot, Target};
+use cluster_wire::backups::SET_ASIDE;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -210,7 +211,12 @@ pub async fn list(node: &Node, given: &pb::Repository) -> Result<Vec<Backup>, St
         listed => listed.map_err(Reason::reason)?,
     };
     let ours = snapshots.into_iter().filter(|snapshot| snapshot.method.parse::<Method>().is_ok());
-    let backup = |Snapshot { id, at_ms, bytes, method, .. }| Backup { id, at_ms, bytes, method };
+    let backup = |Snapshot { id, at_ms, bytes, method, is_set_aside, .. }| Backup {
+        id,
+        at_ms,
+        bytes,
+        method: if is_set_aside { SET_ASIDE.to_owned() } else { method },
+    };
     Ok(ours.map(backup).collect())
 }
 

@@ -239,7 +239,10 @@ fn a_dump_is_read_after_one_of_what_is_there_and_never_twice() {
             backups.finish(backups.restore(2, None, ["cat >> /tmp/rows", "echo present"])).await;
         assert_eq!(restored.error, "");
         assert_eq!(machine.shell(1, "seq 100000 | cmp - /tmp/rows && echo same").await, "same\n");
-        assert_eq!(backups.listed().await, [("dump".to_owned(), 588_895), ("dump".to_owned(), 8)]);
+        assert_eq!(
+            backups.listed().await,
+            [("dump".to_owned(), 588_895), ("set-aside".to_owned(), 8)]
+        );
         let refused = backups.finish(backups.restore(3, None, ["echo no >&2; exit 2", ""])).await;
         assert!(
             refused.error.starts_with("the restore command ended with code 2: no"),

@@ -5,6 +5,7 @@ use cluster_compose::values::digits;
 use cluster_input::quote::shown;
 use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::control::v1::{Backup, SetAside, Volume, VolumePart, VolumeSnapshot};
+use cluster_wire::backups::{SET_ASIDE, is_dump};
 
 use super::Args;
 use crate::commands::volume::protection::ProtectionView;
@@ -83,7 +84,7 @@ impl Earlier {
     }
 
     pub fn is_dump(&self) -> bool {
-        matches!(self, Self::Backup(backup) if backup.method == "dump")
+        matches!(self, Self::Backup(backup) if is_dump(&backup.method))
     }
 
     pub fn source(&self) -> Source {
@@ -137,8 +138,29 @@ fn choose(
             (None, _) => Err(format!("has no backup `{}`", shown(id))),
         };
     }
+    // A restore that is repeated must not bring back what the first one replaced.
+    backups.retain(|backup| backup.method != SET_ASIDE);
     // Lists show whole seconds, and a time that is copied from one means that backup.
     backups.retain(|backup| at_ms.is_none_or(|at_ms| backup.at_ms / 1000 <= at_ms / 1000));
     let newest = backups.into_iter().max_by_key(|backup| backup.at_ms);
     newest.ok_or_else(|| format!("has no backup so old: the first is of {}", zone.show(oldest_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_restore_set_aside_is_chosen_only_by_its_id() {
+        let backup = |id: &str, at_ms, method: &str| Backup {
+            id: id.into(),
+            at_ms,
+            bytes: 1,
+            method: method.into(),
+        };
+        let backups = vec![backup("aa", 1000, "dump"), backup("bb", 2000, SET_ASIDE)];
+        let chosen = |id| choose(backups.clone(), id, None, &Zone::local_or_utc()).unwrap();
+        assert_eq!(chosen(None).id, "aa");
+        assert!(Earlier::Backup(chosen(Some("bb"))).is_dump());
+    }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster_model::State;
 use cluster_model::cluster::Secret;
-use cluster_model::volume::backups::{Method, Work};
+use cluster_model::volume::backups::Work;
 use cluster_model::volume::change::{DataChange, Earlier, PartAt, PartChange};
 use cluster_model::volume::protection::{DataSettings, Protection};
 use cluster_model::volume::{PartName, Per, VolumeSpec};
@@ -14,6 +14,7 @@ use cluster_pb::dispatcher::v1::{ImageRequest, image_request::Ask};
 use cluster_planner::data::group::Groups;
 use cluster_planner::data::{backups, node_for_restore};
 use cluster_restic::{Invalid, Target};
+use cluster_wire::backups::is_dump;
 use cluster_wire::{Code, Failure};
 
 use super::{change, find_part, part_at, refuse_plain, worker};
@@ -211,11 +212,13 @@ fn earlier(state: &State, request: &pb::RestoreVolumeRequest) -> Result<Earlier,
     }
     let own = state.volume(&request.volume).map(|it| &it.spec.protection.restore_command);
     let mut commands = [Some(&request.restore_command), own].into_iter().flatten();
-    let command = match backup.method.parse() {
-        Ok(Method::Dump) => commands.find(|command| !command.is_empty()).cloned().ok_or_else(|| {
-            invalid("field `restore_command`: this backup is a dump; name the command that reads it")
+    let command = match is_dump(&backup.method) {
+        true => commands.find(|command| !command.is_empty()).cloned().ok_or_else(|| {
+            invalid(
+                "field `restore_command`: this backup is a dump; name the command that reads it",
+            )
         })?,
-        _ => String::new(),
+        false => String::new(),
     };
     Ok(Earlier::Backup { id: backup.id.clone(), command })
 }
