@@ -25,6 +25,7 @@ mod releases;
 mod rollouts;
 mod routes;
 mod services;
+mod snapshots;
 mod stacks;
 mod strangers;
 mod traffic;
