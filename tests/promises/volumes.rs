@@ -31,9 +31,10 @@ fn mount(cluster: &Cluster, volume: &str) {
 fn has(cluster: &Cluster, volume: &str, stored_as: &str, text: &str) -> Value {
     let mut part = Value::Null;
     until(&format!("{volume} is read from {stored_as}"), SOON, || {
-        part = cluster.json(&["volume", "inspect", volume])["parts"][0].take();
         let task = format!("{volume}.1");
         let read = cluster.ctl(&["exec", &task, "--", "/busybox", "cat", "/data/kept.txt"]);
+        // After that: only an image that is mounted is measured.
+        part = cluster.json(&["volume", "inspect", volume])["parts"][0].take();
         let is_it = part["stored_as"] == stored_as && read.stdout == text;
         if is_it { Ok(()) } else { Err(format!("{part} {read:?}")) }
     });
