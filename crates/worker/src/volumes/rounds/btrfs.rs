@@ -192,3 +192,37 @@ fn listing(said: &str) -> Listing {
     }
     listing
 }
+
+#[cfg(test)]
+mod tests {
+    use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+
+    use super::*;
+    use crate::volumes::sized::bench::Bench;
+
+    #[tokio::test]
+    async fn what_a_stream_makes_opens_no_device_and_other_bytes_are_refused() {
+        let bench = Bench::new();
+        let copy = bench.btrfs(1);
+        let null = copy.data().join("null");
+        mknod(&null, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).expect("made");
+        let mut read = Command::new("cat");
+        read.arg(&null).stderr(Stdio::piped());
+        let read = start_without_devices(read, copy.copy()).await.expect("started");
+        end(read).await.expect_err("it does not open");
+        File::open(null).expect("for tasks it does");
+
+        let refused = SendStreams.receive(&copy.data(), &mut &[7; 100][..]).await;
+        assert!(refused.is_err_and(|error| error.to_string().starts_with("btrfs: ")));
+    }
+
+    #[tokio::test]
+    async fn a_file_system_that_turned_read_only_has_failed() {
+        let (bench, none) = (Bench::new(), None::<&str>);
+        let copy = bench.btrfs(1);
+        assert!(!SendStreams.has_failed(copy.copy()).await);
+        let how = MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
+        mount(none, copy.copy(), none, how, none).expect("remounted");
+        assert!(SendStreams.has_failed(copy.copy()).await);
+    }
+}
