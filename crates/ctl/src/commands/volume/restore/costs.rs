@@ -125,7 +125,7 @@ fn of_present_data(args: &Args, target: &Target, earlier: &Earlier) -> Vec<Strin
     let is_in_task = earlier.is_dump() && !node_down;
     if is_in_task && !is_btrfs(part) {
         return vec![match target.protection().backup_command {
-            Some(_) => "What it overwrites is not set aside, but dumped first: that becomes the newest backup.".to_owned(),
+            Some(_) => "What it overwrites is dumped first; `clusterctl volume backups` lists that as set-aside.".to_owned(),
             None => format!(
                 "What it overwrites is not set aside, and is lost: `clusterctl volume backup {}` saves it first.",
                 target.shown
