@@ -25,8 +25,8 @@ pub use protection::{repository, wake_protected};
 /// A listing of volumes waits this long for the slowest node.
 const MEASURING: Duration = Duration::from_secs(2);
 
-/// By volume, part and epoch.
-pub type Measured = BTreeMap<(u64, PartName, u64), pb::MeasuredPart>;
+/// By the volume's name, part and epoch. Volumes that one command made have the same id.
+pub type Measured = BTreeMap<(String, PartName, u64), pb::MeasuredPart>;
 
 pub fn of_task(state: &State, task: &Task) -> Vec<pb::TaskVolume> {
     let Some(service) = state.service(task.service) else { return Vec::new() };
@@ -110,7 +110,7 @@ pub async fn measure(workers: &ImageRequests, state: &State) -> Measured {
     let parts = answers.into_iter().filter_map(|answer| answer.reply).flat_map(|reply| reply.parts);
     let measured = parts.filter_map(|part| {
         let copy = part.copy.as_ref()?;
-        Some(((copy.volume_id, copy.part.parse().ok()?, copy.epoch), part))
+        Some(((copy.volume.clone(), copy.part.parse().ok()?, copy.epoch), part))
     });
     measured.collect()
 }

@@ -7,7 +7,7 @@ use cluster_pb::types::v1 as types;
 
 use crate::harness::{Cluster, eventually, spec};
 
-fn with_volume() -> types::ServiceSpec {
+pub fn with_volume() -> types::ServiceSpec {
     let mut wanted = spec("db", 1, 0);
     let container = wanted.task.as_mut().unwrap().container.as_mut().unwrap();
     container.mounts = vec![types::Mount {
@@ -124,11 +124,12 @@ async fn nodes_say_what_their_data_takes() {
         (cluster.node(0, "worker-1").await.state == "ready").then_some(())
     })
     .await;
-    let request = control::CreateServiceRequest {
-        spec: Some(with_volume()),
-        keep_tag: true,
-        ..Default::default()
-    };
+    // Made by the same command, it has the same id.
+    let mut wanted = with_volume();
+    let mounts = &mut wanted.task.as_mut().unwrap().container.as_mut().unwrap().mounts;
+    mounts.push(types::Mount { source: "log".into(), target: "/log".into(), ..mounts[0].clone() });
+    let request =
+        control::CreateServiceRequest { spec: Some(wanted), keep_tag: true, ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
     let task = home.run(1).await.remove(0);
     let copy = home.heard.assignments[&task].volumes[0].copy.clone();
@@ -144,7 +145,9 @@ async fn nodes_say_what_their_data_takes() {
     let (listed, asked) = tokio::join!(control.list_volumes(request), home.answer(reply));
     let Some(Ask::Measure(wanted)) = asked.ask else { panic!("{asked:?}") };
     assert_eq!(wanted.parts[0].copy, copy);
-    let part = listed.unwrap().into_inner().volumes.remove(0).parts.remove(0);
+    let mut volumes = listed.unwrap().into_inner().volumes;
+    assert_eq!(volumes[1].parts[0].used_bytes, None);
+    let part = volumes.remove(0).parts.remove(0);
     assert_eq!((part.used_bytes, part.lacks_room.as_str()), (Some(3 << 20), "the disk is full"));
     // Nobody else waits for nodes.
     let listed = cluster.control(0).list_volumes(control::ListVolumesRequest::default()).await;

@@ -99,7 +99,7 @@ pub async fn update_volume(
             Some(0) => spec.protection.second_copy = kept.second_copy,
             Some(_) => {}
         }
-        spec = protection::sized(context, &state, volume, spec).await?;
+        spec = protection::sized(context, &state, &name, volume, spec).await?;
     }
     drop(state);
     context.propose(Command::UpdateVolume { name, spec }).await?;
@@ -270,9 +270,10 @@ fn shown(
     measured: &Measured,
     now_ms: u64,
 ) -> pb::Volume {
-    let measure = |part: &PartName, kept: &Part| measured.get(&(volume.id, *part, kept.epoch));
+    let measure =
+        |part: &PartName, kept: &Part| measured.get(&(name.to_owned(), *part, kept.epoch));
     let age = |part: &PartName, kept: &Part| {
-        measured.get(&(volume.id, *part, kept.second.as_ref()?.epoch))?.age_ms
+        measured.get(&(name.to_owned(), *part, kept.second.as_ref()?.epoch))?.age_ms
     };
     let part = |(part, kept): (&PartName, &Part)| pb::VolumePart {
         used_bytes: measure(part, kept).and_then(|part| part.used_bytes),

@@ -89,6 +89,7 @@ fn outcome(outcome: &Outcome) -> pb::WorkOutcome {
 pub(super) async fn sized(
     context: &Context,
     state: &State,
+    name: &str,
     volume: &Volume,
     spec: VolumeSpec,
 ) -> Result<VolumeSpec, Failure> {
@@ -99,7 +100,8 @@ pub(super) async fn sized(
     }
     let measured = measure(&context.dispatch.images, state).await;
     let folders = volume.parts.iter().filter(|(_, part)| is_folder(part));
-    let used = folders.map(|(name, it)| measured.get(&(volume.id, *name, it.epoch))?.used_bytes);
+    let used =
+        folders.map(|(part, it)| measured.get(&(name.to_owned(), *part, it.epoch))?.used_bytes);
     let most = used.collect::<Option<Vec<u64>>>().and_then(|used| used.into_iter().max());
     let refuse = |problem: String| Err(Failure::new(Code::InvalidField, problem));
     match (spec.size_bytes, most) {
