@@ -129,7 +129,8 @@ pub struct Part {
     /// Its home was removed, and a second copy or backup may bring it back. `home` names no node then.
     #[serde(default, skip_serializing_if = "unset")]
     pub lost: bool,
-    /// It went back with this service. Until a task has it again, those of other revisions than the service's do not get it.
+    /// It went back with this service. Tasks of other revisions than the service's do not get it, until one of
+    /// that revision has it and none of them waits any more.
     #[serde(default, skip_serializing_if = "unset")]
     pub rolled_back: Option<ServiceId>,
 }
@@ -237,7 +238,8 @@ impl Part {
         self.epoch == 0
             || self.lost
             || self.transfer.as_ref().is_some_and(|transfer| transfer.closed)
-            || self.restore.as_ref().is_some_and(|restore| !restore.is_dump())
+            // A dump is read by a task, once the copy that gets it is the part.
+            || self.restore.as_ref().is_some_and(|it| !it.is_dump() || it.epoch != self.epoch)
             || self.backups.run.as_ref().is_some_and(|run| run.stops)
             || self.takeover().is_some_and(|takeover| takeover.cause == copies::Cause::Failed)
     }

@@ -9,6 +9,8 @@ mod restores;
 mod rollback;
 mod takeovers;
 
+use std::collections::BTreeSet;
+
 use cluster_model::understanding::KNOWS_COPIES;
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::{Part, Volume};
@@ -24,6 +26,8 @@ pub use takeovers::parts_to_take_over;
 
 /// In one plan; the next one has the rest.
 const CHANGES_MAX: usize = 64;
+/// Searches among all nodes that find nothing, in one plan: they come again each second.
+const SEARCHES_MAX: usize = 8;
 /// After a conversion that failed.
 const CONVERT_AGAIN_MS: u64 = 60_000;
 
@@ -34,6 +38,9 @@ struct Plan<'a> {
     now: Now,
     mint: &'a mut dyn FnMut() -> u64,
     changes: Vec<DataChange>,
+    /// Nodes with work on a repository.
+    busy: BTreeSet<NodeId>,
+    searches_left: usize,
 }
 
 /// The changes that are due. `mint` makes tickets.
@@ -41,14 +48,22 @@ pub fn plan(state: &State, now: Now, mint: &mut dyn FnMut() -> u64) -> Vec<DataC
     if !state.has_had_protection() {
         return Vec::new();
     }
-    let mut plan = Plan { state: state.clone(), now, mint, changes: Vec::new() };
+    let (busy, searches_left) = (backups::busy_nodes(state).collect(), SEARCHES_MAX);
+    let mut plan =
+        Plan { state: state.clone(), now, mint, changes: Vec::new(), busy, searches_left };
     let groups = Groups::of(state);
     // Services wait for these, so they come first.
     let storms = std::cell::LazyCell::new(|| Storms::of(state, now.ms));
     for group in groups.all() {
         takeovers::plan(&mut plan, group, &storms);
     }
-    for group in groups.all() {
+    // Each plan begins elsewhere, so that the same groups do not use up its searches.
+    let first = (now.ms / 1000) as usize * SEARCHES_MAX % groups.all().len().max(1);
+    let (before, after) = groups.all().split_at(first);
+    for group in after.iter().chain(before) {
+        if plan.is_full() {
+            break;
+        }
         for at in &group.parts {
             restores::plan(&mut plan, group, at);
             convert(&mut plan, at);
@@ -62,13 +77,24 @@ pub fn plan(state: &State, now: Now, mint: &mut dyn FnMut() -> u64) -> Vec<DataC
 impl Plan<'_> {
     /// Takes a change that `apply` would take.
     fn add(&mut self, change: DataChange) {
-        if self.changes.len() == CHANGES_MAX {
+        if self.is_full() {
             return;
         }
         let command = Command::ChangeData { change: change.clone(), at_ms: self.now.ms };
         if apply(&mut self.state, u64::MAX, &command).reply.is_ok() {
             self.changes.push(change);
         }
+    }
+
+    fn is_full(&self) -> bool {
+        self.changes.len() == CHANGES_MAX
+    }
+
+    /// Looks among all nodes, unless this plan has done enough of that in vain.
+    fn search(&mut self, search: impl FnOnce() -> Option<NodeId>) -> Option<NodeId> {
+        let found = (self.searches_left > 0).then(search)?;
+        self.searches_left -= usize::from(found.is_none());
+        found
     }
 
     fn change(&mut self, at: &PartAt, change: PartChange) {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use cluster_model::fit::{self, Coming, Seeker};
+use cluster_model::understanding::KNOWS_COPIES;
 use cluster_model::volume::moving::{Transfer, Trouble};
 use cluster_model::volume::{Part, PartName};
 use cluster_model::{Availability, Change, Desired, NodeId, NodeState, Service, State, Task};
@@ -45,13 +46,20 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
         let coming = coming.get_or_insert_with(|| following_data(view.state));
         // Where it did not get last time is tried again when there is no other place.
         let troubles = parts.iter().filter_map(|(.., part)| part.trouble.as_ref());
-        let tried: Vec<NodeId> = troubles.map(|trouble| trouble.to).collect();
+        let mut tried: Vec<NodeId> = troubles.map(|trouble| trouble.to).collect();
+        // Without its parts, a volume that no longer asks for btrfs does not show that they are on it.
+        let is_btrfs = parts.iter().any(|(.., part)| part.is_btrfs());
+        let nodes = view.state.nodes().take_while(|_| is_btrfs);
+        let older = nodes.filter(|node| node.description.understands() < KNOWS_COPIES);
+        let older: Vec<NodeId> = older.map(|node| node.id).collect();
+        tried.extend(&older);
         let seen = schedule::inspect_with(&unbound, task, coming, &tried, view.now_ms);
         // A second copy lacks only the last writes.
         let second = parts.iter().find_map(|(.., part)| part.second.as_ref()).map(|it| it.node);
         let suitable = seen.iter().flat_map(|seen| &seen.tally.suitable).map(|node| node.id);
         let second = suitable.into_iter().find(|id| Some(*id) == second && !tried.contains(id));
-        let Some(to) = second.or(seen.and_then(|seen| seen.next).map(|next| next.node.id)) else {
+        let to = second.or(seen.and_then(|seen| seen.next).map(|next| next.node.id));
+        let Some(to) = to.filter(|to| !older.contains(to)) else {
             nowhere.insert(kind);
             continue;
         };

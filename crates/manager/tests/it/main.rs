@@ -14,6 +14,7 @@ mod images;
 mod leases;
 mod locks;
 mod logs;
+mod protection;
 mod route_certificates;
 mod routes;
 mod sessions;

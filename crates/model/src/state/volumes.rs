@@ -88,12 +88,31 @@ impl State {
         name: &str,
         edit: impl FnOnce(&mut Volume) -> T,
     ) -> Option<T> {
+        let sized = |state: &State| {
+            let volume = state.volume(name).filter(|volume| volume.spec.size_bytes > 0);
+            volume.map(|it| (it.spec.size_bytes, it.parts.clone())).unwrap_or_default()
+        };
         self.volume(name)?;
-        self.count_volume(name, false);
+        let (old_bytes, old) = sized(self);
         let edited = self.edit_fourth(|fourth| {
             fourth.volumes.get_mut(name).map(|volume| edit(&mut Arc::make_mut(volume).0))
         });
-        self.count_volume(name, true);
+        let (new_bytes, new) = sized(self);
+        if old_bytes != new_bytes {
+            old.values().for_each(|part| self.count_part(part, old_bytes, false));
+            new.values().for_each(|part| self.count_part(part, new_bytes, true));
+            return edited;
+        }
+        // Mostly one of thousands of parts has changed.
+        for difference in old.diff(&new) {
+            let (old, new) = match difference {
+                DiffItem::Add(_, new) => (None, Some(new)),
+                DiffItem::Remove(_, old) => (Some(old), None),
+                DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+            };
+            old.into_iter().for_each(|part| self.count_part(part, old_bytes, false));
+            new.into_iter().for_each(|part| self.count_part(part, new_bytes, true));
+        }
         edited
     }
 
@@ -141,9 +160,13 @@ impl State {
         let Some(volume) = self.volume(name).filter(|volume| volume.spec.size_bytes > 0) else {
             return;
         };
-        let bytes = u128::from(volume.spec.size_bytes);
-        let nodes: Vec<NodeId> = volume.parts.values().flat_map(Part::images).collect();
-        for node in nodes {
+        let (bytes, parts) = (volume.spec.size_bytes, volume.parts.clone());
+        parts.values().for_each(|part| self.count_part(part, bytes, is_there));
+    }
+
+    fn count_part(&mut self, part: &Part, bytes: u64, is_there: bool) {
+        let bytes = u128::from(bytes);
+        for node in part.images() {
             let held = self.volume_bytes(node);
             match if is_there { held + bytes } else { held - bytes } {
                 0 => self.volume_bytes.remove(&node),

@@ -174,13 +174,16 @@ impl State {
         accepts_loss: bool,
     ) -> Option<String> {
         let Some(second) = &part.second else { return Some("has no second copy".to_owned()) };
-        let name = |id| self.node(id).map_or("", |node| node.name.as_str());
+        let name = |id| self.node(id).map_or("its removed home", |node| node.name.as_str());
         let (home, other) = (name(part.home), name(second.node));
         let has_failed = match cause {
             Cause::Down | Cause::Off => self.is_away(part),
             // Another part of its task may be the one that failed.
             Cause::Failed => !self.is_away(part),
         };
+        let is_interrupted = part.is_restored_in_place()
+            && self.is_away(part)
+            && part.restore.iter().all(|restore| !restore.is_needed);
         Some(match second.state {
             _ if !has_failed => {
                 format!("is on {home}, which is not down; `clusterctl volume move` loses nothing")
@@ -192,7 +195,11 @@ impl State {
                     "has a late copy on {other}; add --accept-loss to go on without the last writes"
                 )
             }
-            _ if part.restore.is_some() => "is being restored".to_owned(),
+            _ if part.restore.is_some() && !is_interrupted => "is being restored".to_owned(),
+            _ if is_interrupted && !accepts_loss => format!(
+                "was being restored on {home}, and its copy may have the earlier data or some of a dump; add \
+                 --accept-loss to go on with that"
+            ),
             _ if cause == Cause::Down && !second.is_surely_leased() => format!(
                 "may still be written on {home}; make sure that it is off, and add --home-is-off"
             ),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Part;
+use super::backups::Work;
 use super::protection::Form;
 use super::restoring::Origin;
 use crate::id::NodeId;
@@ -32,7 +33,7 @@ impl Part {
         images.extend(self.second.iter().map(|second| (second.node, second.epoch)));
         images.extend(self.asides.iter().filter_map(|it| Some((it.node, *it.epochs.last()?))));
         let is_image = !self.lost && self.form != Some(Form::Folder);
-        if is_image && (self.epoch > 0 || images.is_empty()) {
+        if is_image && (self.epoch > 0 || images.iter().all(|(node, _)| *node != self.home)) {
             images.insert((self.home, self.epoch));
         }
         images.into_iter().map(|(node, _)| node).collect()
@@ -45,6 +46,27 @@ impl Part {
             && self.transfer.is_none()
             && self.restore.is_none()
             && self.takeover().is_none()
+    }
+
+    /// Something of it is on the node, or is done there, beside the home's own copy.
+    pub(crate) fn involves(&self, node: NodeId) -> bool {
+        self.second.iter().any(|second| second.node == node)
+            || self.asides.iter().any(|aside| aside.node == node)
+            || self.backups.run.iter().any(|run| run.node == node)
+            || self.restore.iter().any(|restore| restore.node == Some(node))
+    }
+
+    /// Its own copy is being given other data, so only its home knows what that holds.
+    pub fn is_restored_in_place(&self) -> bool {
+        !self.lost && self.restore.iter().any(|restore| restore.epoch == self.epoch)
+    }
+
+    /// Its second copy is given up, and with it a backup that reads that copy.
+    pub(crate) fn give_up_second(&mut self, at_ms: u64) {
+        let node = self.second.take().map(|second| second.node);
+        if self.backups.run.iter().any(|run| run.work == Work::Backup && Some(run.node) == node) {
+            self.backups.end_run(Some("the second copy that it read was given up".into()), at_ms);
+        }
     }
 
     /// This copy is the part from now on.
@@ -78,6 +100,10 @@ impl Part {
         if let Some(mut restore) = self.restore.take_if(|restore| restore.node == Some(node)) {
             self.restored = Some(super::Outcome { ticket: restore.ticket, at_ms, error: gone() });
             restore.node = None;
+            if restore.epoch == self.epoch {
+                // It may have got half a dump, and must not take over by itself with that.
+                self.second.iter_mut().for_each(|it| it.begin_again(restore.ticket, at_ms));
+            }
             let can_go_on = restore.is_needed && matches!(restore.origin, Origin::Backup { .. });
             self.restore = can_go_on.then_some(restore);
         }

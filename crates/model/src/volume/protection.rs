@@ -98,7 +98,10 @@ impl Protection {
 
 impl VolumeSpec {
     /// With a size that will do for btrfs, if it needs that.
-    pub fn with_size(self) -> Self {
+    pub fn with_size(mut self) -> Self {
+        // So that turning everything off leaves a volume that earlier releases read.
+        let has_second = self.protection.second_copy;
+        self.protection.snapshots.take_if(|kept| *kept == 0 && !has_second);
         let size_bytes = match self.size_bytes {
             size if !self.protection.needs_btrfs() || self.is_mounted() => size,
             0 => BTRFS_SIZE,

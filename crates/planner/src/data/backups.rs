@@ -32,7 +32,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, at: &PartAt) {
     {
         run.node = node.id;
     }
-    if !is_busy(&state, run.node) {
+    if plan.busy.insert(run.node) {
         run.ticket = (plan.mint)();
         plan.change(at, begin(part, run));
     }
@@ -126,8 +126,12 @@ pub fn is_overdue(volume: &Volume, part: &Part, now_ms: u64) -> bool {
 
 /// A worker makes one at a time, and a task must not be stopped only to wait for its turn.
 pub fn is_busy(state: &State, node: NodeId) -> bool {
-    let mut parts = state.volumes().flat_map(|(_, volume)| volume.parts.values());
-    parts.any(|part| part.backups.run.as_ref().is_some_and(|run| run.node == node))
+    busy_nodes(state).any(|busy| busy == node)
+}
+
+pub(super) fn busy_nodes(state: &State) -> impl Iterator<Item = NodeId> {
+    let parts = state.volumes().flat_map(|(_, volume)| volume.parts.values());
+    parts.filter_map(|part| Some(part.backups.run.as_ref()?.node))
 }
 
 /// Why nobody will report the end of a run.

@@ -33,7 +33,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
     let node = node.or_else(|| {
         let bytes = wanted.iter().map(|(_, (volume, _))| u128::from(volume.spec.size_bytes)).sum();
         let tried: Vec<NodeId> = seconds().map(|second| second.node).collect();
-        choose(&state, group, first.home, bytes, &tried).or(tried.first().copied())
+        plan.search(|| choose(&state, group, first.home, bytes, &tried)).or(tried.first().copied())
     });
     let Some(node) = node else { return };
     for (at, (_, part)) in &wanted {
@@ -75,7 +75,9 @@ fn choose(
     let has_room = |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes);
     let others = state.nodes().filter(|node| node.id != home && !tried.contains(&node.id));
     let mut nodes: Vec<&Node> = others.filter(|node| is_able(node) && has_room(node)).collect();
-    nodes.sort_by_key(|node| (Some(zone(node)) == own_zone, state.volume_bytes(node.id), node.id));
+    nodes.sort_by_cached_key(|node| {
+        (Some(zone(node)) == own_zone, state.volume_bytes(node.id), node.id)
+    });
     let unbound = group.unbound(state);
     nodes.into_iter().find(|node| group.fits(&unbound, node)).map(|node| node.id)
 }
@@ -85,7 +87,8 @@ pub fn why_none(state: &State, volume: &Volume, part: &Part) -> Option<&'static 
     (volume.spec.protection.second_copy && part.second.is_none()).then(|| match part {
         _ if state.is_away(part) => "its home is down",
         _ if !part.is_btrfs() => "it is converted first",
-        _ if !part.written || !part.is_settled() => "it has no data yet",
+        _ if !part.written => "it has no data yet",
+        _ if !part.is_settled() => "it is being moved or restored",
         _ => "no other node has room for it and could run its tasks",
     })
 }

@@ -1,5 +1,7 @@
 //! Restores that wait for a node or for their next try, and the end of what was set aside.
 
+use std::collections::BTreeMap;
+
 use cluster_model::volume::change::{PartAt, PartChange};
 use cluster_model::volume::restoring::{ASIDE_MS, Origin};
 use cluster_model::{Node, NodeId, State};
@@ -21,13 +23,18 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, at: &PartAt) {
         }
         return;
     };
-    let in_place = restore.epoch == part.epoch && !part.lost;
+    let in_place = part.is_restored_in_place();
     match restore.node {
         // What changes the part itself may have been done, and only its home knows.
         Some(node) if state.is_down(node) && !in_place => {
             let name = state.node(node).map_or("", |node| node.name.as_str());
             let (ticket, error) = (restore.ticket, Some(format!("node {name} went down")));
             plan.change(at, PartChange::Finished { ticket, error, backup: None });
+        }
+        // It would hold up backups and moves, and replace the data whenever a task comes.
+        Some(_) if restore.is_dump() && !restore.is_needed && group.tasks.is_empty() => {
+            let error = Some("no task could read the dump; start its service first".to_owned());
+            plan.change(at, PartChange::Finished { ticket: restore.ticket, error, backup: None });
         }
         Some(_) => {}
         None => {
@@ -37,7 +44,12 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, at: &PartAt) {
             }
             let node = match restore.origin {
                 Origin::Backup { .. } if !in_place => {
-                    node_for(&state, group, volume.spec.size_bytes)
+                    plan.search(|| node_for(&state, group, volume.spec.size_bytes))
+                }
+                Origin::Aside { number, .. } => {
+                    // Of another volume it is on the node that this one was made on.
+                    let aside = part.asides.iter().find(|aside| aside.number == number);
+                    able_node(&state, aside.map_or(part.home, |it| it.node)).map(|node| node.id)
                 }
                 _ => able_node(&state, part.home).map(|node| node.id),
             };
@@ -62,12 +74,12 @@ pub fn node_for(state: &State, group: &Group, bytes: u64) -> Option<NodeId> {
     let unbound = group.unbound(state);
     let has_room =
         |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes.into());
-    let homes = |node: NodeId| {
-        let parts = state.volumes().flat_map(|(_, volume)| volume.parts.values());
-        let going = |part: &cluster_model::volume::Part| part.restore.as_ref()?.node;
-        parts.filter(|part| going(part).unwrap_or(part.home) == node).count()
-    };
-    let nodes = state.nodes().filter(|node| is_able(node) && has_room(node));
-    let nodes = nodes.filter(|node| group.fits(&unbound, node));
-    nodes.map(|node| node.id).min_by_key(|node| (homes(*node), *node))
+    let mut homes: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for part in state.volumes().flat_map(|(_, volume)| volume.parts.values()) {
+        let going = part.restore.as_ref().and_then(|restore| restore.node);
+        *homes.entry(going.unwrap_or(part.home)).or_default() += 1;
+    }
+    let mut nodes: Vec<&Node> = state.nodes().filter(|it| is_able(it) && has_room(it)).collect();
+    nodes.sort_by_cached_key(|node| (homes.get(&node.id), node.id));
+    nodes.into_iter().find(|node| group.fits(&unbound, node)).map(|node| node.id)
 }

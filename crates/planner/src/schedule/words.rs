@@ -20,10 +20,13 @@ pub(super) const HELD: &str = "waits before the next attempt";
 fn next_for_data(state: &State, part: &Part) -> Option<&'static str> {
     Some(match &part.second {
         _ if !state.is_away(part) => return None,
-        _ if part.restore.is_some() => "it is being restored",
+        _ if part.restore.is_some() && !part.is_restored_in_place() => "it is being restored",
         Some(second) if second.takeover.is_some() => "its second copy is about to take over",
         Some(second) if second.is_whole() => "`clusterctl volume takeover` goes on with its copy",
         _ if part.backups.last.is_some() => "`clusterctl volume restore` brings a backup back",
+        _ if part.lost && !part.asides.is_empty() => {
+            "`clusterctl volume restore` brings back what was set aside"
+        }
         _ if part.lost => "`clusterctl volume reset` begins anew",
         _ => return None,
     })

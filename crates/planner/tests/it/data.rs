@@ -15,6 +15,8 @@ pub struct Disks {
     pub cut_off: bool,
     /// None gets to this one.
     pub refuses: Option<NodeId>,
+    /// Data is put back or taken over at any moment, so writes may be missing.
+    pub is_unchecked: bool,
 }
 
 impl Disks {
@@ -28,7 +30,7 @@ impl Disks {
                 let copy =
                     self.copies.entry((node, volume.copy(name, part, kept.epoch))).or_default();
                 let last = self.written.entry((volume.id, part)).or_default();
-                assert_eq!(copy, last, "{name}/{part} lacks writes: {task:?}");
+                assert!(self.is_unchecked || copy == last, "{name}/{part} lacks writes: {task:?}");
                 (*copy, *last) = (*copy + 1, *last + 1);
             }
         }

@@ -2,6 +2,8 @@
 
 mod backups;
 mod copies;
+mod interrupted;
+mod random;
 mod restores;
 
 use cluster_model::spec::{Mount, MountKind, ServiceSpec};

@@ -25,8 +25,8 @@ fn protection_from_pb(asked: pb::VolumeProtection) -> Result<Protection, DecodeE
     Ok(Protection {
         second_copy: asked.copies == 2,
         max_loss_ms: asked.max_loss_ms,
-        // So that turning everything off leaves a volume that earlier releases read.
-        snapshots: asked.snapshots.filter(|kept| *kept > 0 || asked.copies == 2),
+        // A single copy has none anyway. Without a number of copies, it may yet get two.
+        snapshots: asked.snapshots.filter(|kept| *kept > 0 || asked.copies != 1),
         backup_every_ms: asked.backup_every_ms,
         backup_keep: keep.map_err(|problem: String| refuse("backup_keep", problem))?,
         backup_command: asked.backup_command,

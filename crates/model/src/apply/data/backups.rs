@@ -6,6 +6,7 @@ use crate::command::Refusal;
 use crate::validate::Invalid;
 use crate::volume::backups::{Backup, Backups, Run, Work};
 use crate::volume::change::PartAt;
+use crate::volume::restoring::Origin;
 use crate::volume::{Outcome, Part};
 
 impl Step<'_> {
@@ -21,7 +22,8 @@ impl Step<'_> {
             return Err(not_now(at, &format!("has a {} under way; wait for its end", other.work)));
         }
         let is_next = part.backups.backed_up.as_ref().map(|outcome| outcome.ticket) == after;
-        let can_be_read = run.work != Work::Backup || part.is_settled();
+        let has_it = run.node == part.home || part.second.iter().any(|it| it.node == run.node);
+        let can_be_read = run.work != Work::Backup || part.is_settled() && has_it;
         if !is_next || !can_be_read || self.state.data_settings().backup_to.is_empty() {
             return Err(not_now(at, "has changed meanwhile; try again"));
         }
@@ -66,6 +68,14 @@ impl Step<'_> {
         if let Some((name, _)) = scheduled.filter(|_| next.is_empty()) {
             let problem = format!("volume `{name}` has regular backups; turn those off first");
             return Err(Refusal::Invalid(Invalid { field: "backup_to".to_owned(), problem }));
+        }
+        let reads = |part: &Part| {
+            part.restore.iter().any(|restore| matches!(restore.origin, Origin::Backup { .. }))
+        };
+        let restored = self.state.volumes().find(|(_, it)| it.parts.values().any(reads));
+        if let Some((name, _)) = restored.filter(|_| next.is_empty()) {
+            let why = format!("volume `{name}` is being restored from a backup; wait for the end");
+            return Err(Refusal::NotNow(why));
         }
         let names: Vec<String> = self.state.volumes().map(|(name, _)| name.to_owned()).collect();
         for name in names {

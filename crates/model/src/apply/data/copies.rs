@@ -31,6 +31,7 @@ impl Step<'_> {
                     second.begin_again(ticket, at_ms);
                 }
                 None => {
+                    part.give_up_second(at_ms);
                     let epoch = volume.next_epoch();
                     part.second = Some(SecondCopy::new(node, epoch, ticket, leased, at_ms));
                 }
@@ -44,7 +45,7 @@ impl Step<'_> {
         if volume.spec.protection.second_copy || !part.is_settled() || self.state.is_away(part) {
             return Err(not_now(at, "keeps its second copy"));
         }
-        self.change_part(&at.volume, at.part, at_ms, |_, part| part.second = None);
+        self.change_part(&at.volume, at.part, at_ms, |_, part| part.give_up_second(at_ms));
         Ok(())
     }
 
@@ -118,7 +119,8 @@ impl Step<'_> {
         self.edit_part(&at.volume, at.part, |part| {
             let Some(second) = &mut part.second else { return };
             let state = match error {
-                Some(_) => CopyState::Filling,
+                // A full disk may be the cause, and this the only data that is left: users can ask again.
+                Some(_) => CopyState::Late { as_of_ms: None },
                 None if is_late && !accepts_loss => CopyState::Late { as_of_ms: None },
                 None => return second.takeover.iter_mut().for_each(|it| it.ready = true),
             };
@@ -151,6 +153,7 @@ impl Step<'_> {
         }
         let (from, tasks) = (self.node_name(part.home), part.tasks.clone());
         let to = part.second.as_ref().map(|second| self.node_name(second.node)).unwrap_or_default();
+        self.give_up_restore(at, "its second copy took over", at_ms);
         let lose = |id: TaskId| self.lose_task(id, at_ms, "its data was taken over");
         tasks.into_iter().for_each(lose);
         self.change_part(&at.volume, at.part, at_ms, |volume, part| {

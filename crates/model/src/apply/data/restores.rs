@@ -21,7 +21,7 @@ impl Step<'_> {
     ) -> Result<(), Refusal> {
         let (origin, has_it) = self.origin(&at.volume, at.part, from)?;
         let (_, part) = self.part_at(at)?;
-        let is_restored = part.restore.as_ref().is_some_and(|restore| !restore.is_needed);
+        let is_restored = part.restore.iter().any(|restore| !self.may_never_end(part, restore));
         if is_restored || part.transfer.is_some() || part.takeover().is_some() {
             return Err(not_now(at, "is being moved, restored or taken over; wait for the end"));
         }
@@ -49,13 +49,19 @@ impl Step<'_> {
                     copies.iter().any(|copy| copy.epoch == part.epoch)
                 }
             };
+        // What a task has made of an empty part while it waited for its dump is not the part's data.
+        let was_needed = part.restore.iter().any(|restore| restore.is_needed);
         for task in part.tasks.clone().into_iter().filter(|_| is_away) {
             self.lose_task(task, at_ms, "its data was restored elsewhere");
         }
+        self.give_up_restore(at, "another restore began", at_ms);
         self.change_part(&at.volume, at.part, at_ms, |volume, part| {
-            let is_needed = part.lost || part.epoch == 0 || !part.written;
+            let is_there = !part.lost && part.epoch > 0;
+            let is_needed = was_needed || !is_there || !part.written;
+            // A task that is still starting may have written.
+            let has_data = is_there && (part.written || part.is_held());
             // A dump that is read into what is not on btrfs is kept as a backup instead.
-            let sets_aside = !is_needed && (!in_place || part.is_btrfs());
+            let sets_aside = has_data && (!in_place || part.is_btrfs());
             let (epoch, form) = match in_place {
                 true => (part.epoch, part.form),
                 false => (volume.next_epoch(), volume.next_form(part)),
@@ -67,6 +73,27 @@ impl Step<'_> {
             node.into_iter().for_each(|node| start_on(volume, part, node, is_away, at_ms));
         });
         Ok(())
+    }
+
+    /// It is tried until it works, or waits for a node, for one that is down, or for a task that serves.
+    fn may_never_end(&self, part: &Part, restore: &Restore) -> bool {
+        let mut tasks = part.tasks.iter().filter_map(|id| self.state.task(*id));
+        restore.is_needed
+            || restore.node.is_none_or(|node| self.state.is_down(node))
+            || restore.is_dump() && !tasks.any(|task| task.serves())
+    }
+
+    /// Ends a restore without its node's word: what it was to do in place may have been done.
+    pub(super) fn give_up_restore(&mut self, at: &PartAt, why: &str, at_ms: u64) {
+        self.change_part(&at.volume, at.part, at_ms, |_, part| {
+            let in_place = part.is_restored_in_place();
+            let Some(restore) = part.restore.take() else { return };
+            part.restored =
+                Some(Outcome { ticket: restore.ticket, at_ms, error: Some(why.to_owned()) });
+            if in_place {
+                changed_in_place(part, &restore, at_ms);
+            }
+        });
     }
 
     pub(super) fn try_restore(
@@ -200,6 +227,9 @@ impl Step<'_> {
         let missing = |kind: &str, id| Refusal::NotFound { kind: kind.to_owned(), id };
         match from {
             Earlier::Backup { id, command } => {
+                if self.state.data_settings().backup_to.is_empty() {
+                    return Err(Refusal::NotNow("backups have no place any more".to_owned()));
+                }
                 let (volume, id, command) = (name.to_owned(), id.clone(), command.clone());
                 Ok((Origin::Backup { volume, part, id, command }, None))
             }

@@ -2,7 +2,7 @@
 
 use super::NAMED;
 use crate::apply::Step;
-use crate::id::{NodeId, TaskId};
+use crate::id::{NodeId, ServiceId, TaskId};
 use crate::task::{Observed, Task};
 use crate::volume::{Part, PartCopy, PartName};
 
@@ -28,6 +28,7 @@ impl Step<'_> {
         });
         let parts: Vec<_> = parts.collect();
         for (name, part, takes_over) in parts {
+            let is_back = self.is_back(&name, part, service);
             self.state.edit_volume(&name, |volume| {
                 if takes_over {
                     volume.owner.clone_from(&owner);
@@ -39,10 +40,21 @@ impl Step<'_> {
                 }
                 if let Some(part) = volume.parts.get_mut(&part) {
                     part.tasks.insert(id);
-                    part.rolled_back.take_if(|with| *with == service);
+                    part.rolled_back.take_if(|_| is_back);
                 }
             });
         }
+    }
+
+    /// The part went back with this service, and no task of the revision that was left waits for it.
+    fn is_back(&self, volume: &str, part: PartName, id: ServiceId) -> bool {
+        let Ok((volume, kept)) = self.existing_part(volume, part) else { return false };
+        let service = self.state.service(id).filter(|_| kept.rolled_back == Some(id));
+        service.is_some_and(|service| {
+            let waiting = self.state.tasks_of_service(id).filter(|task| task.node.is_none());
+            let mut left = waiting.filter(|it| it.fills_slot() && it.revision != service.revision);
+            !left.any(|task| self.state.part_to_give(volume, task) == Some(part))
+        })
     }
 
     /// The task was `before` until now: what it may have written has to be there for those that follow.
@@ -105,7 +117,10 @@ impl Step<'_> {
                     tasks.any(|task| task.status.state == Observed::Starting)
                 };
                 let is_cache = matches!(part, PartName::Node(_));
+                let has_second = kept.second.iter().any(|it| it.node == node && it.is_whole());
+                let has_aside = kept.asides.iter().any(|aside| aside.node == node);
                 kept.home == node && !is_cache && (kept.written || begins())
+                    || (has_second || has_aside) && self.state.is_away(kept)
             });
             here.map(move |(part, _)| format!("{name}/{part}"))
         });
@@ -134,7 +149,8 @@ impl Step<'_> {
         }
         if self.state.has_had_protection() {
             let parts = self.state.volumes().flat_map(|(name, volume)| {
-                volume.parts.keys().map(move |part| (name.to_owned(), *part))
+                let involved = volume.parts.iter().filter(|(_, kept)| kept.involves(node));
+                involved.map(move |(part, _)| (name.to_owned(), *part))
             });
             for (name, part) in parts.collect::<Vec<_>>() {
                 self.change_part(&name, part, at_ms, |_, kept| kept.forget_node(node, at_ms));
@@ -151,6 +167,8 @@ impl Step<'_> {
         let elsewhere = |node: NodeId| node != kept.home;
         let can_come_back = kept.lost
             || kept.backups.last.is_some()
+            // The state knows none of those at an earlier target, or from after the snapshot that it was recovered from.
+            || kept.written && volume.spec.protection.backup_every_ms > 0
             || kept.second.as_ref().is_some_and(|second| second.is_whole())
             || kept.asides.iter().any(|aside| elsewhere(aside.node))
             || kept.restore.is_some();

@@ -8,12 +8,12 @@ use cluster_model::volume::restoring::ASIDE_MS;
 
 use super::*;
 
-const LEASE_OVER_S: u64 = LEASE_OVER_MS / 1000;
+pub(super) const LEASE_OVER_S: u64 = LEASE_OVER_MS / 1000;
 /// Until a node that was cut off is down, and a takeover ordered.
 const DOWN_S: u64 = 5;
 
 /// A running database whose volumes have current copies.
-fn copied_world(nodes: u64, volumes: &[&str]) -> World {
+pub(super) fn copied_world(nodes: u64, volumes: &[&str]) -> World {
     let mut world = World::with_nodes(nodes);
     volumes.iter().for_each(|name| world.protected_volume(name, copied()));
     world.create(DB.0, database(1, volumes));
@@ -22,20 +22,20 @@ fn copied_world(nodes: u64, volumes: &[&str]) -> World {
     world
 }
 
-fn lose_home(world: &mut World) -> NodeId {
+pub(super) fn lose_home(world: &mut World) -> NodeId {
     let home = world.part("data").home;
     world.cut_off(home);
     world.protect(DOWN_S);
     home
 }
 
-fn ready(world: &mut World, volume: &str, is_late: bool) {
+pub(super) fn ready(world: &mut World, volume: &str, is_late: bool) {
     let order = world.part(volume).takeover().expect("it is ordered").order;
     world.disks.begin_anew();
     world.change_part(volume, PartChange::Ready { order, is_late, error: None }).expect("taken");
 }
 
-fn order(world: &mut World, cause: Cause, accepts_loss: bool) -> Result<Reply, Refusal> {
+pub(super) fn order(world: &mut World, cause: Cause, accepts_loss: bool) -> Result<Reply, Refusal> {
     world.change(DataChange::OrderTakeover { parts: vec![world.at("data")], cause, accepts_loss })
 }
 

@@ -7,12 +7,16 @@ use cluster_planner::data::snapshots_to_go_back;
 use super::backups::backed_up;
 use super::*;
 
-fn restore(world: &mut World, from: Earlier, home_is_off: bool) -> Result<Reply, Refusal> {
+pub(super) fn restore(
+    world: &mut World,
+    from: Earlier,
+    home_is_off: bool,
+) -> Result<Reply, Refusal> {
     world.disks.begin_anew();
     world.change_part("data", PartChange::Restore { from, node: None, home_is_off, ticket: 5 })
 }
 
-fn files() -> Earlier {
+pub(super) fn files() -> Earlier {
     Earlier::Backup { id: "00ff00ff".into(), command: String::new() }
 }
 

@@ -1,0 +1,118 @@
+//! Second copies, snapshots and backups, as users ask for them.
+
+use cluster_pb::control::v1 as control;
+use cluster_pb::control::v1::restore_volume_request::Source;
+use cluster_pb::types::v1 as types;
+use cluster_wire::Code;
+
+use crate::harness::{Cluster, refusal};
+use crate::volumes::with_volume;
+
+fn protected(protection: Option<types::VolumeProtection>) -> Option<types::VolumeSpec> {
+    Some(types::VolumeSpec { size_bytes: 200 << 20, protection, ..Default::default() })
+}
+
+fn copies(copies: u32, snapshots: Option<u32>) -> Option<types::VolumeProtection> {
+    Some(types::VolumeProtection { copies, snapshots, ..Default::default() })
+}
+
+fn creation(protection: Option<types::VolumeProtection>) -> control::CreateVolumeRequest {
+    let spec = protected(protection);
+    control::CreateVolumeRequest { name: "data".into(), spec, ..Default::default() }
+}
+
+fn target(to: &str) -> control::UpdateDataSettingsRequest {
+    control::UpdateDataSettingsRequest { backup_to: Some(to.into()), ..Default::default() }
+}
+
+#[track_caller]
+fn assert_refused((code, message): (Code, String), expected: Code, words: &str) {
+    assert!(code == expected && message.contains(words), "{code:?}: {message}");
+}
+
+#[tokio::test]
+async fn an_update_keeps_the_protection_that_it_does_not_name() {
+    let cluster = Cluster::new().await;
+    let mut control = cluster.control(0);
+    control.create_volume(creation(copies(2, Some(5)))).await.unwrap();
+    for (asked, kept) in [
+        // As programs of earlier releases send it.
+        (None, copies(2, Some(5))),
+        (copies(0, Some(0)), copies(2, Some(0))),
+        (copies(1, Some(0)), None),
+        (copies(0, Some(0)), None),
+    ] {
+        let request = control::UpdateVolumeRequest { name: "data".into(), spec: protected(asked) };
+        control.update_volume(request).await.unwrap();
+        let listed = control.list_volumes(control::ListVolumesRequest::default()).await.unwrap();
+        assert_eq!(listed.into_inner().volumes[0].spec, protected(kept));
+    }
+}
+
+#[tokio::test]
+async fn backups_need_a_place_and_their_key_never_changes() {
+    let cluster = Cluster::new().await;
+    let mut control = cluster.control(0);
+    let regular = types::VolumeProtection { backup_every_ms: 60_000, ..Default::default() };
+    let regular = creation(Some(regular));
+    let refused = refusal(control.create_volume(regular.clone()).await);
+    assert_refused(refused, Code::InvalidField, "--backup-to");
+    let ask = control::GetBackupKeyRequest {};
+    assert_refused(refusal(control.get_backup_key(ask).await), Code::NotNow, "--backup-to");
+    let refused = refusal(control.update_data_settings(target("backups")).await);
+    assert_refused(refused, Code::InvalidField, "backup_to");
+
+    // No manager can write there.
+    control.update_data_settings(target("/dev/null/one")).await.unwrap();
+    let key = control.get_backup_key(ask).await.unwrap().into_inner();
+    control.create_volume(regular).await.unwrap();
+    let refused = refusal(control.update_data_settings(target("")).await);
+    assert_refused(refused, Code::InvalidField, "turn those off first");
+    control.update_data_settings(target("/dev/null/other")).await.unwrap();
+    assert_eq!(control.get_backup_key(ask).await.unwrap().into_inner(), key);
+}
+
+#[tokio::test]
+async fn what_cannot_be_done_for_a_part_is_refused_with_what_can() {
+    let cluster = Cluster::new().await;
+    let mut control = cluster.control(0);
+    let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
+    let mut home = one.ready(&cluster.managers[0]).await;
+    control.create_volume(creation(copies(2, None))).await.unwrap();
+    let request = control::CreateServiceRequest { spec: Some(with_volume()), ..Default::default() };
+    let service = control.create_service(request).await.unwrap().into_inner();
+    home.run(1).await;
+
+    let takeover = control::TakeOverVolumeRequest { volume: "data".into(), ..Default::default() };
+    let refused = refusal(control.take_over_volume(takeover.clone()).await);
+    assert_refused(refused, Code::NotNow, "data/1 has no second copy");
+    let mut other = two.ready(&cluster.managers[0]).await;
+    other.until("the second copy", |known| !known.volume_work.hold.is_empty()).await;
+    let refused = refusal(control.take_over_volume(takeover).await);
+    assert_refused(refused, Code::NotNow, "worker-1, which is not down");
+
+    let backup = control::BackUpVolumeRequest { volume: "data".into(), ..Default::default() };
+    assert_refused(refusal(control.back_up_volume(backup).await), Code::NotNow, "--backup-to");
+    control.update_data_settings(target("/dev/null/backups")).await.unwrap();
+    let stored = |id: &str, method: &str| {
+        let (id, method) = (id.to_owned(), method.to_owned());
+        Some(Source::Backup(control::Backup { id, method, ..Default::default() }))
+    };
+    for (source, code, words) in [
+        (None, Code::InvalidField, "`source`"),
+        (stored("latest", "snapshot"), Code::InvalidField, "`backup.id`"),
+        (stored("00ff00ff", "dump"), Code::InvalidField, "`restore_command`"),
+        (Some(Source::Snapshot(7)), Code::NotFound, "7 of data/1"),
+        (Some(Source::SetAside(7)), Code::NotFound, "data/1~7"),
+    ] {
+        let request =
+            control::RestoreVolumeRequest { volume: "data".into(), source, ..Default::default() };
+        assert_refused(refusal(control.restore_volume(request).await), code, words);
+    }
+    let back = control::RollBackDataRequest { id: service.id, ..Default::default() };
+    assert_refused(
+        refusal(control.roll_back_data(back).await),
+        Code::NotNow,
+        "no earlier revision",
+    );
+}
