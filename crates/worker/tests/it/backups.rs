@@ -143,6 +143,13 @@ fn a_snapshot_comes_back_into_every_kind_of_copy_and_only_once() {
             backups.volumes.subvolumes(&backups.copy(1)).list(Shelf::Backup).unwrap().is_empty()
         );
 
+        // As a second copy has it: the newest backup, and so the restores below, come from its round.
+        let second = backups.volumes.subvolumes(&backups.copy(1));
+        second.snapshot(Shelf::Shipped, 1).unwrap();
+        second.drop_data().unwrap();
+        assert_eq!(backups.run(backups.backup(9, stored(1, BTRFS))).await.error, "");
+        assert!(!second.data().exists(), "it stays a second copy");
+
         for (epoch, form) in [(2, FOLDER), (3, EXT4), (4, BTRFS)] {
             fs::write(backups.open(epoch, form).join("of an earlier try"), "").unwrap();
             let restored =
