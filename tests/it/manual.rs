@@ -13,7 +13,7 @@ use self::pages::Page;
 use self::shell::Shell;
 
 /// The pages whose `sh` blocks are typed. The first starts the lab, and the last removes it.
-const ORDER: [&str; 16] = [
+const ORDER: [&str; 17] = [
     "docs/lab.md",
     "docs/routes.md",
     "docs/services.md",
@@ -25,6 +25,7 @@ const ORDER: [&str; 16] = [
     "docs/networks.md",
     "docs/secrets.md",
     "docs/volumes.md",
+    "docs/copies.md",
     "docs/stacks.md",
     "docs/exec.md",
     "docs/images.md",

@@ -113,8 +113,9 @@ impl Backups {
 }
 
 impl Keep {
+    /// Without the last ones, a backup of damaged data would replace a good one of the same hour.
     pub const USUAL: Keep =
-        Keep { last: 0, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
+        Keep { last: 3, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
 
     fn counts(&mut self) -> [(&'static str, &mut u32); 6] {
         let Keep { last, hourly, daily, weekly, monthly, yearly } = self;
