@@ -10,7 +10,7 @@ use cluster_tests::{Cluster, Ran, Task, install, until};
 /// Java and databases take their time on a machine that is busy.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 /// In memory, since the images have more files than some disks remove in a minute.
-const DISK: u64 = 6 << 30;
+pub const DISK: u64 = 6 << 30;
 /// Where a container reaches every published port: its own gateway.
 pub const GATEWAY: &str = "10.88.0.1";
 
@@ -151,7 +151,7 @@ pub fn has(found: &str, part: &str) -> Result<(), String> {
     if found.contains(part) { Ok(()) } else { Err(format!("{found:?} has no {part:?}")) }
 }
 
-fn archive(image: &str) -> PathBuf {
+pub fn archive(image: &str) -> PathBuf {
     let target = install::bin_dir();
     let path = target.parent().expect("the target folder").join(format!("images/{image}.tar"));
     let shown = path.display();

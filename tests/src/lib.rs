@@ -4,6 +4,7 @@
 //! Waits are bounded and on values. A lab that a test leaves is taken down and must leave nothing.
 
 pub mod cluster;
+pub mod data;
 pub mod http;
 pub mod image;
 pub mod install;
