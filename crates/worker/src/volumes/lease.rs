@@ -138,7 +138,9 @@ impl Leases {
 
     /// Shims of running containers know this name.
     fn file(&self, copy: &PartCopy) -> PathBuf {
-        self.folder.join(format!("{}-{}-{}", copy.volume_id, copy.part, copy.epoch))
+        let PartCopy { volume, volume_id, part, epoch } = copy;
+        // Volumes that one command makes have the same id.
+        self.folder.join(format!("{volume}-{volume_id}-{part}-{epoch}"))
     }
 }
 

@@ -28,7 +28,7 @@ fn work(leased: bool) -> Says {
 }
 
 fn file(site: &Site) -> PathBuf {
-    site.dir.path().join("memory/leases/7-1-1")
+    site.dir.path().join("memory/leases/db-7-1-1")
 }
 
 /// The lease is armed while the database runs. Then its worker ends, and was last answered so long ago.

@@ -36,7 +36,7 @@ fn it_is_armed_by_a_recent_answer_and_lifted_by_the_managers() {
     leases.renew(&named(1), Moment::now());
     leases.renew(&named(2), Moment::now());
     assert!(leases.is_armed(&named(1)) && leases.lets_begin(&first));
-    assert!(folder.path().join("leases/7-1-1").exists());
+    assert!(folder.path().join("leases/db-7-1-1").exists());
     assert!(!leases.is_armed(&named(2)) && !second.files[0].exists());
     leases.renew_all(Moment::now());
     leases.follow(&work(&[(2, true)]));
