@@ -66,6 +66,18 @@ mutants! {
     ForgottenHold = "forgotten-hold";
     /// A node gives the same address to every task.
     OneAddressForAll = "one-address-for-all";
+    /// A second copy that is late takes over without anybody having accepted the loss.
+    LateCopyTakesOver = "late-copy-takes-over";
+    /// Nobody waits for the end of the old home's lease.
+    TakeoverTooEarly = "takeover-too-early";
+    /// A copy of an older epoch than the part has is accepted as its second copy, and would bring that epoch back.
+    OldEpochAccepted = "old-epoch-accepted";
+    /// The node of a second copy answers before what it has received is synced.
+    AnswerBeforeSync = "answer-before-sync";
+    /// The node of a second copy still answers the home after the order to take over.
+    AnswerAfterOrder = "answer-after-order";
+    /// A worker removes a copy once it is sent, before the log says that the part is elsewhere.
+    ImageRemovedEarly = "image-removed-early";
 }
 
 #[cfg(debug_assertions)]

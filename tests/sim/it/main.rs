@@ -2,6 +2,8 @@
 //!
 //! Many small tests, so that all processors have work to the end. `cargo xtask sim` runs more seeds.
 
+mod second_copies;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;

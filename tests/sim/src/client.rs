@@ -3,6 +3,7 @@
 
 mod history;
 pub mod operator;
+pub mod owner;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,10 +3,11 @@
 //! so a run that fails is replayed by its seed.
 //!
 //! Reading order: `sim` (a run), `faults` (what goes wrong), `invariants` (what must hold), `client`
-//! (who uses the cluster), `manager` and `worker` (the machines), `volumes`, `disk`, `host` (a process on one),
+//! (who uses the cluster), `manager` and `worker` (the machines), `volumes`, `data` (second copies), `disk`, `host` (a process on one),
 //! `net`, `os` (clocks and randomness).
 
 pub mod client;
+pub mod data;
 pub mod disk;
 pub mod faults;
 pub mod host;

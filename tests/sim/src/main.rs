@@ -8,7 +8,17 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use cluster_model::mutants::Mutant;
 use cluster_sim::faults::KINDS;
-use cluster_sim::sim::{self, Drill, Options, Report};
+use cluster_sim::sim::{self, Drill, Options, Ordeal, Report};
+
+/// Only runs with `--data` can find these.
+const OF_SECOND_COPIES: [Mutant; 6] = [
+    Mutant::LateCopyTakesOver,
+    Mutant::TakeoverTooEarly,
+    Mutant::OldEpochAccepted,
+    Mutant::AnswerBeforeSync,
+    Mutant::AnswerAfterOrder,
+    Mutant::ImageRemovedEarly,
+];
 
 /// Simulates whole clusters under faults; the same seed gives the same run.
 #[derive(Parser)]
@@ -44,6 +54,9 @@ struct Cli {
     /// Each run begins with this misfortune; without it the seed decides
     #[arg(long, value_name = "NAME", value_parser = drill)]
     drill: Option<Drill>,
+    /// Volumes have second copies, and their nodes are lost, cut off, drained and so on
+    #[arg(long, conflicts_with_all = ["drill", "sieve"])]
+    data: bool,
     /// Nothing goes wrong but this: the leader is killed right after one write, at each index in turn
     #[arg(long)]
     sieve: bool,
@@ -137,7 +150,8 @@ fn main() -> ExitCode {
 fn options(cli: &Cli, seed: u64) -> Options {
     let (keep_trace, calm) = (cli.trace, cli.calm || cli.sieve);
     let Cli { drill, mutant, kill_at, .. } = *cli;
-    Options { drill, keep_trace, calm, mutant, kill_at, ..Options::seed(seed) }
+    let data = cli.data || mutant.is_some_and(|mutant| OF_SECOND_COPIES.contains(&mutant));
+    Options { drill, data, keep_trace, calm, mutant, kill_at, ..Options::seed(seed) }
 }
 
 /// Runs the seed here and prints the report for whoever started this process.
@@ -192,7 +206,8 @@ fn show(cli: &Cli, report: &Report) {
     }
     if let Some(failure) = &report.failure {
         println!("seed {} FAILED: {failure}", report.seed);
-        println!("  replay: cargo xtask sim --seeds 1 --seed {} --story", report.seed);
+        let data = if options(cli, report.seed).data { " --data" } else { "" };
+        println!("  replay: cargo xtask sim --seeds 1 --seed {}{data} --story", report.seed);
     }
 }
 
@@ -226,6 +241,12 @@ impl Total {
         let faults: Vec<String> = KINDS
             .into_iter()
             .chain(Drill::ALL.map(Drill::name))
+            .chain(
+                Ordeal::ALL
+                    .map(Ordeal::name)
+                    .into_iter()
+                    .filter(|it| self.faults.contains_key(*it)),
+            )
             .map(|kind| format!("{kind} {}", self.faults.get(kind).copied().unwrap_or(0)))
             .collect();
         println!("faults: {}", faults.join(", "));

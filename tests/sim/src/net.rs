@@ -6,6 +6,7 @@
 //! connections; a machine that lost power says nothing, and only answers with resets once it is
 //! back. Everything that happens is decided by the seed and written to the trace.
 
+mod port;
 mod stream;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,14 +14,13 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
-use std::time::Duration;
 
 use cluster_daemon::lock;
-use cluster_identity::net::{Accept, Listener, Network, Socket};
-use futures::future::BoxFuture;
+use cluster_identity::net::{Network, Socket};
 
 use crate::rng::Rng;
 use crate::trace::Trace;
+use port::Port;
 use stream::Stream;
 
 pub const MILLI: u64 = 1_000_000;
@@ -28,8 +28,6 @@ pub const MILLI: u64 = 1_000_000;
 const WINDOW: usize = 256 * 1024;
 /// How long a lost segment takes to be sent again.
 const RESENT: std::ops::Range<u64> = 200 * MILLI..1_000 * MILLI;
-/// A connection that is not answered is tried again after this.
-const SYN_AGAIN: Duration = Duration::from_secs(1);
 
 /// How one direction between two hosts is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -355,73 +353,5 @@ impl Inner {
         self.counts.connections += 1;
         let here = Stream::new(wires.clone(), first + 1, first);
         Ok(Socket::other(Box::new(here), to))
-    }
-}
-
-/// One host's access to the network.
-struct Port {
-    wires: Wires,
-    host: usize,
-}
-
-impl Network for Port {
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Socket>> {
-        Box::pin(async move {
-            let to: SocketAddr = address.parse().map_err(io::Error::other)?;
-            let host = host_at(to).ok_or(io::ErrorKind::AddrNotAvailable)?;
-            loop {
-                let (way, ways) = {
-                    let mut inner = self.wires.lock();
-                    let round = inner.delay(self.host, host) + inner.delay(host, self.host);
-                    (round, inner.passes(self.host, host) && inner.passes(host, self.host))
-                };
-                if ways {
-                    tokio::time::sleep(Duration::from_nanos(way)).await;
-                    return self.wires.lock().establish(&self.wires, self.host, to);
-                }
-                tokio::time::sleep(SYN_AGAIN).await;
-            }
-        })
-    }
-
-    fn listen(&self, at: SocketAddr) -> io::Result<Listener> {
-        let at = SocketAddr::new(address(self.host), at.port());
-        let mut inner = self.wires.lock();
-        if inner.listeners.contains_key(&at) {
-            return Err(io::ErrorKind::AddrInUse.into());
-        }
-        inner.listeners.insert(at, Waiting { backlog: VecDeque::new(), waker: None });
-        Ok(Listener::other(Box::new(Accepting { wires: self.wires.clone(), at })))
-    }
-}
-
-struct Accepting {
-    wires: Wires,
-    at: SocketAddr,
-}
-
-impl Accept for Accepting {
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Socket, SocketAddr)>> {
-        Box::pin(std::future::poll_fn(|cx| {
-            let mut inner = self.wires.lock();
-            let Some(waiting) = inner.listeners.get_mut(&self.at) else {
-                return std::task::Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
-            };
-            match waiting.backlog.pop_front() {
-                Some(accepted) => std::task::Poll::Ready(Ok(accepted)),
-                None => {
-                    waiting.waker = Some(cx.waker().clone());
-                    std::task::Poll::Pending
-                }
-            }
-        }))
-    }
-}
-
-impl Drop for Accepting {
-    fn drop(&mut self) {
-        let gone = self.wires.lock().listeners.remove(&self.at);
-        // Dropping what was never accepted closes it, which takes the lock again.
-        drop(gone);
     }
 }

@@ -2,11 +2,14 @@
 //!
 //! Two phases. While faults fall, every invariant is checked at every step (safety). Then everything
 //! heals, and within a bound what is desired must run, and nothing else (liveness). Some runs begin
-//! with a drill: a misfortune that needs several steps in order.
+//! with a drill: a misfortune that needs several steps in order. Runs with second copies go their own way
+//! (`protected`).
 
 mod converge;
 mod drill;
 mod judge;
+mod ordeal;
+mod protected;
 mod run;
 mod setup;
 mod shape;
@@ -32,6 +35,8 @@ use crate::trace::{Trace, seconds};
 use crate::volumes::{Shelves, Writers};
 use crate::worker::WorkerHost;
 pub use drill::Drill;
+pub use ordeal::Ordeal;
+use protected::Protected;
 pub use run::{Options, Report, failed, run, run_apart};
 use shape::Shape;
 use strike::Healing;
@@ -76,6 +81,7 @@ struct Sim {
     judged_at: Vec<(u64, u64, bool)>,
     invariants: Invariants,
     writers: Writers,
+    protected: Protected,
     /// What had become of all containers when their data was last looked at.
     changes: u64,
     healing: Healing,
@@ -95,7 +101,8 @@ impl Sim {
         let Options { seed, workers, keep_trace, .. } = options;
         let mut rng = Rng::new(seed);
         let drawn = Shape::draw(&mut rng);
-        let shape = options.drill.map_or(drawn, Shape::of);
+        let shape =
+            if options.data { Shape::USUAL } else { options.drill.map_or(drawn, Shape::of) };
         let managers = shape.managers();
         let trace = Trace::new(keep_trace);
         let wires = Wires::new(managers + workers + 1, rng.split(), trace.clone());
@@ -131,6 +138,7 @@ impl Sim {
             judged_at: vec![(0, 0, false); managers],
             invariants: Invariants::default(),
             writers: Writers::default(),
+            protected: Protected::default(),
             changes: 0,
             healing: Healing::default(),
             trap: None,
@@ -154,6 +162,7 @@ impl Sim {
         ] {
             states.insert(name.to_owned(), count);
         }
+        states.extend(self.protected.ledger.counts.iter().map(|(it, n)| ((*it).to_owned(), *n)));
         let refusals = self.managers.iter().map(|manager| manager.disk.refusals()).sum();
         states.insert("files-without-room".to_owned(), refusals);
         Report {
@@ -182,6 +191,9 @@ impl Sim {
     fn live(&mut self) -> anyhow::Result<()> {
         self.set_up()?;
         self.tell("the cluster is up");
+        if self.options.data {
+            return self.live_protected();
+        }
         let stop = Stop::default();
         let users = self.send_users(&stop)?;
         let drill = self.shape.drill.filter(|_| !self.options.calm);
@@ -277,7 +289,12 @@ impl Sim {
         if let Some((file, line)) = os::panicked() {
             bail!("a program panicked at {file}:{line}");
         }
+        if until.is_multiple_of(WRITES) {
+            // Shims do so whatever has become of their worker.
+            self.workers.iter().for_each(|worker| worker.runtime.enforce_leases());
+        }
         self.judge()?;
+        self.make_noise();
         self.spring_trap();
         self.supervise()?;
         self.heal_due();

@@ -16,13 +16,16 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::{Observed, State};
 use cluster_worker::node::data_dir::DataDir;
 use cluster_worker::volumes::Volumes;
+use cluster_worker::volumes::claims::Claims;
+use cluster_worker::volumes::file_systems::plain::PlainFolders;
+use cluster_worker::volumes::file_systems::{FileSystems as _, Form};
 use cluster_worker::volumes::holds::LABEL;
 use cluster_worker::volumes::work::Carrier;
 use serde::Deserialize;
 
+use crate::data::{LOG, files_of};
 use crate::invariants::Violation;
 
-const LOG: &str = "log";
 /// What one copy takes.
 const COPYING: Duration = Duration::from_millis(30);
 
@@ -52,6 +55,12 @@ impl Carrier for Shelves {
         let folders = lock(&self.0);
         let other = folders.get(&item.node_id).ok_or("nobody knows the other node")?;
         let to = DataDir::new(other).part(&named(&item.to)?);
+        if let Some(stored) = item.stored.as_ref().filter(|stored| stored.size_bytes > 0) {
+            let form = Form { size_bytes: stored.size_bytes, btrfs: stored.btrfs };
+            let claim = Claims::default().claim(to.clone(), 0);
+            PlainFolders.mount(&claim, form).map_err(|error| error.to_string())?;
+        }
+        let (from, to) = (files_of(&from), files_of(&to));
         let copied = fs::create_dir_all(&to).and_then(|()| match fs::read(from.join(LOG)) {
             Ok(log) => fs::write(to.join(LOG), log),
             // Nobody wrote yet.
@@ -63,14 +72,14 @@ impl Carrier for Shelves {
 
 /// What a running container has, as its label says.
 #[derive(Deserialize)]
-struct Held {
+pub(crate) struct Held {
     slot: String,
-    copies: Vec<PathBuf>,
+    pub copies: Vec<PathBuf>,
     alone: bool,
 }
 
 impl Held {
-    fn of(container: &Observed) -> Option<Self> {
+    pub fn of(container: &Observed) -> Option<Self> {
         let label = container.labels.get(LABEL).filter(|_| container.state == State::Running)?;
         serde_json::from_str(label).ok()
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_daemon::{OnError, Scope, lock};
-use cluster_identity::net::Net;
+use cluster_identity::net::{Accept, Net};
 use cluster_identity::{Identity, KeyAndCsr, TlsIdentity};
 use cluster_image::{Image, ImageConfig, Progress, Reference};
 use cluster_model::NodeDescription;
@@ -21,11 +21,14 @@ use cluster_worker::managers::member::Member;
 use cluster_worker::node::data_dir::DataDir;
 use cluster_worker::node::simulated::{self, SimulatedBalancers};
 use cluster_worker::node::{Images, Parts};
+use cluster_worker::volumes::copies::Copies;
 use cluster_worker::volumes::work;
 use cluster_worker::worker::{self, Setup};
 use futures::FutureExt as _;
 use tokio::sync::watch;
 
+use crate::data::disk::Disk;
+use crate::data::links::{self, Caller, MESH_PORT};
 use crate::host::{Ended, Host};
 use crate::net::{Wires, address};
 use crate::volumes::Shelves;
@@ -48,7 +51,9 @@ pub struct WorkerHost {
     pub host: Host,
     pub runtime: Arc<SimulatedRuntime>,
     pub registry: Arc<Mutex<Registry>>,
+    pub disk: Disk,
     parts: Parts,
+    wires: Wires,
     pub dir: PathBuf,
     shelves: Shelves,
     net: Net,
@@ -63,7 +68,9 @@ impl WorkerHost {
         let runtime = Arc::new(SimulatedRuntime::new(Script::default()));
         let registry = Arc::<Mutex<Registry>>::default();
         let balancers = Arc::new(SimulatedBalancers::default());
+        let disk = Disk::default();
         let parts = Parts {
+            file_systems: Arc::new(disk.clone()),
             images: Arc::new(Pulled { registry: registry.clone() }),
             ..simulated::parts(runtime.clone(), balancers)
         };
@@ -72,7 +79,9 @@ impl WorkerHost {
             host: Host::default(),
             runtime,
             registry,
+            disk,
             parts,
+            wires: wires.clone(),
             dir,
             shelves,
             net: Net::over(wires.of(number)),
@@ -92,7 +101,10 @@ impl WorkerHost {
     }
 
     pub fn start(&mut self, now: u64) -> anyhow::Result<()> {
+        self.host.kill();
         let program = Program {
+            listener: self.wires.listen(self.number, MESH_PORT)?,
+            disk: self.disk.clone(),
             dir: self.dir.clone(),
             net: self.net.clone(),
             managers: self.managers.clone(),
@@ -131,15 +143,22 @@ impl WorkerHost {
         self.runtime.end(id, Some(code), None)
     }
 
-    /// What a loss of power does to the containers.
-    pub fn end_all(&self) {
+    /// What a loss of power does to the containers, the disk and the files in memory.
+    pub fn lose_power(&self) -> std::io::Result<()> {
         for container in self.containers() {
             self.runtime.end(&container.id, None, Some(9));
         }
+        let data = DataDir::new(&self.dir);
+        if data.leases().exists() {
+            std::fs::remove_dir_all(data.leases())?;
+        }
+        self.disk.lose_power(&data.parts())
     }
 }
 
 struct Program {
+    listener: Box<dyn Accept>,
+    disk: Disk,
     dir: PathBuf,
     net: Net,
     managers: Vec<String>,
@@ -151,7 +170,7 @@ struct Program {
 }
 
 impl Program {
-    async fn run(self) -> Ended {
+    async fn run(mut self) -> Ended {
         let data = DataDir::new(&self.dir);
         let (identity, member) = self.membership(&data).await?;
         let scope = Scope::root("worker");
@@ -167,12 +186,17 @@ impl Program {
         };
         let worker = worker::start(setup, &scope).await?;
         self.shelves.add(&worker.node.id, &self.dir);
-        scope.spawn("volumes", OnError::Log, work::run(worker.volumes, Arc::new(self.shelves)));
+        let caller = Caller { node_id: worker.node.id.clone(), net: self.net };
+        let copies = Copies::new(worker.volumes.clone(), Arc::new(self.disk), Arc::new(caller));
+        let carrier = Arc::new(copies.carrier(Arc::new(self.shelves)));
+        scope.spawn("volumes", OnError::Log, work::run(worker.volumes, carrier));
+        scope.spawn("copies", OnError::Log, copies.clone().run());
+        scope.spawn("links", OnError::Log, links::serve(self.listener, copies));
         Err(scope.failed().await.into())
     }
 
     /// As `cluster-worker` does it: the kept identity, or a first join.
-    async fn membership(&self, data: &DataDir) -> anyhow::Result<(Identity, Member)> {
+    async fn membership(&mut self, data: &DataDir) -> anyhow::Result<(Identity, Member)> {
         let token = join::token(&self.token)?;
         let mut member = Member::load(data)?;
         let identity = match join::kept(data.root(), Some(&token))? {
@@ -199,7 +223,7 @@ impl Program {
     fn description(&self, boot: u64) -> NodeDescription {
         NodeDescription {
             address: self.address.clone(),
-            mesh_port: 7101,
+            mesh_port: MESH_PORT,
             os: "linux".into(),
             arch: "amd64".into(),
             boot,

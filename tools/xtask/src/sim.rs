@@ -26,6 +26,9 @@ pub struct Args {
     /// Print what happened in each run
     #[arg(long)]
     story: bool,
+    /// Runs about volumes with second copies: lost homes, takeovers, moves, conversions
+    #[arg(long)]
+    data: bool,
     /// Instead of other faults, kill the leader after each single write of one run in turn
     #[arg(long)]
     sieve: bool,
@@ -58,6 +61,9 @@ pub fn run(args: &Args) -> Result<()> {
             command.args(["--seconds", &args.seconds.unwrap_or(0).to_string()]);
             if args.trace_hash {
                 command.arg("--trace-hash");
+            }
+            if args.data {
+                command.arg("--data");
             }
             if args.story {
                 command.arg("--story");

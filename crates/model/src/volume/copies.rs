@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Part, unset};
 use crate::id::NodeId;
+use crate::mutants::{Mutant, is};
 use crate::state::State;
 
 /// Without an answer for so long, a worker stops the containers that have a leased part.
@@ -190,7 +191,7 @@ impl State {
             }
             _ if self.is_down(second.node) => format!("has its copy on {other}, which is down too"),
             CopyState::Filling => format!("has a copy on {other} that is not whole yet"),
-            CopyState::Late { .. } if !accepts_loss => {
+            CopyState::Late { .. } if !accepts_loss && !is(Mutant::LateCopyTakesOver) => {
                 format!(
                     "has a late copy on {other}; add --accept-loss to go on without the last writes"
                 )

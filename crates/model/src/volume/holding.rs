@@ -7,6 +7,7 @@ use super::backups::Work;
 use super::protection::Form;
 use super::restoring::Origin;
 use crate::id::NodeId;
+use crate::mutants::{Mutant, is};
 
 impl Part {
     /// The node and epoch of each copy that is still needed.
@@ -79,7 +80,9 @@ impl Part {
 
     /// Its second copy gets a higher epoch, and with it what is set aside in that copy.
     pub(crate) fn rename_second(&mut self, epoch: u64) {
-        let Some(second) = &mut self.second else { return };
+        let Some(second) = self.second.as_mut().filter(|_| !is(Mutant::OldEpochAccepted)) else {
+            return;
+        };
         for aside in &mut self.asides {
             if aside.node == second.node && aside.epochs.contains(&second.epoch) {
                 aside.epochs.push(epoch);

@@ -4,6 +4,7 @@
 use std::ops::Deref;
 
 use cluster_model::State;
+use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::Part;
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::copies::{Cause, LEASE_OVER_MS, Takeover};
@@ -69,7 +70,7 @@ fn go_on(plan: &mut Plan<'_>, group: &Group, ordered: &[(&PartAt, &Part)], takeo
     let since_ms = plan.now.since(takeover.begun_at_ms).max(plan.now.leads_since_ms);
     let has_stopped =
         takeover.cause != Cause::Down || plan.now.ms >= since_ms.saturating_add(LEASE_OVER_MS);
-    if has_stopped {
+    if has_stopped || is(Mutant::TakeoverTooEarly) {
         let parts = ordered.iter().map(|(at, _)| (*at).clone()).collect();
         let ticket = (plan.mint)();
         plan.add(DataChange::TakeOver { parts, order, ticket });

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::{chain, lock};
+use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::PartCopy;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -212,7 +213,9 @@ fn told_to_hold<'a>(
     let item = item.filter(|item| sender.is_none_or(|sender| sender == item.from_node_id));
     match item {
         None => Err(io::Error::other("the managers have not told it to hold this copy")),
-        Some(item) if item.takeover != 0 => Err(io::Error::other("the second copy takes over")),
+        Some(item) if item.takeover != 0 && !is(Mutant::AnswerAfterOrder) => {
+            Err(io::Error::other("the second copy takes over"))
+        }
         Some(item) => Ok(item),
     }
 }

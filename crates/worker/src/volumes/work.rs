@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_daemon::lock;
+use cluster_model::mutants::{Mutant, is};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::within::unfinished;
 use futures::FutureExt as _;
@@ -205,7 +206,11 @@ async fn copy(volumes: &Arc<Volumes>, carrier: &Arc<dyn Carrier>) {
                             true => None,
                             false => room.acquire().await.ok(),
                         };
-                        (key, carrier.carry(&volumes, &item).await)
+                        let carried = carrier.carry(&volumes, &item).await;
+                        if is(Mutant::ImageRemovedEarly) && item.last && carried.is_ok() {
+                            discard(&volumes, item.from.unwrap_or_default()).await;
+                        }
+                        (key, carried)
                     };
                     handles.insert(key, running.spawn(copy));
                 }

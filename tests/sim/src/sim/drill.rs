@@ -212,7 +212,7 @@ impl Sim {
     }
 
     /// Lets time pass, in which users work.
-    fn pass(&mut self, time: u64) -> anyhow::Result<()> {
+    pub(super) fn pass(&mut self, time: u64) -> anyhow::Result<()> {
         let end = self.now + time;
         while self.now < end {
             self.step()?;

@@ -31,7 +31,10 @@ impl Sim {
             let workers = self.workers.iter();
             let workers: Vec<_> =
                 workers.map(|worker| (worker.dir.as_path(), worker.containers())).collect();
-            self.writers.look(&workers, writes)?;
+            self.writers.look(&workers, writes && !self.options.data)?;
+        }
+        if self.options.data {
+            self.judge_data(&managers)?;
         }
         let (invariants, from) = (&mut self.invariants, self.judged);
         let (count, verdict) = self.history.since(from, |calls| {

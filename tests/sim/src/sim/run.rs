@@ -26,6 +26,8 @@ pub struct Options {
     pub workers: usize,
     /// What the run begins with; without one the seed decides.
     pub drill: Option<Drill>,
+    /// Volumes have second copies, and the run is about them.
+    pub data: bool,
     /// Keep every event as a line.
     pub keep_trace: bool,
     /// Nothing goes wrong.
@@ -42,6 +44,7 @@ impl Options {
             seed,
             workers: 3,
             drill: None,
+            data: false,
             keep_trace: false,
             calm: false,
             mutant: None,
@@ -76,6 +79,9 @@ pub fn run_apart(program: &Path, options: Options) -> anyhow::Result<Report> {
     command.args(["--one", "--seed", &options.seed.to_string()]);
     if options.calm {
         command.arg("--calm");
+    }
+    if options.data {
+        command.arg("--data");
     }
     if options.keep_trace {
         command.arg("--trace");

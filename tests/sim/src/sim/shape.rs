@@ -15,6 +15,8 @@ pub(super) struct Shape {
 }
 
 impl Shape {
+    pub(super) const USUAL: Self = Self { voters: 3, spares: 0, drill: None };
+
     pub(super) fn draw(rng: &mut Rng) -> Self {
         match rng.below(0..100) {
             0..10 => Self::of(Drill::PutBack),
@@ -23,7 +25,7 @@ impl Shape {
             26..46 => Self { voters: 3, spares: 1, drill: None },
             96..100 => Self::of(Drill::WrongDate),
             46..52 => Self { voters: 5, spares: 0, drill: None },
-            _ => Self { voters: 3, spares: 0, drill: None },
+            _ => Self::USUAL,
         }
     }
 

@@ -39,6 +39,17 @@ impl Healing {
         self.add(at, Heal::Start(host));
     }
 
+    /// Something is wrong with one of these hosts, with a link between two of them, or with a manager's disk.
+    pub(super) fn concerns(&self, matters: impl Fn(usize) -> bool) -> bool {
+        self.due.values().any(|heal| match *heal {
+            Heal::Start(host) | Heal::Thaw(host) | Heal::Disk(host) | Heal::Room(host) => {
+                matters(host)
+            }
+            Heal::Link(from, to) => matters(from) && matters(to),
+            Heal::Runtime(_) | Heal::Registry(_) => false,
+        })
+    }
+
     /// Somebody will start this machine's program.
     pub(super) fn starts(&self, host: usize) -> bool {
         self.due.values().any(|heal| matches!(heal, Heal::Start(other) if *other == host))
@@ -209,7 +220,9 @@ impl Sim {
         self.wires.power(host, false);
         self.kill(host);
         if host >= self.managers.len() {
-            self.workers[host - self.managers.len()].end_all();
+            if let Err(error) = self.workers[host - self.managers.len()].lose_power() {
+                self.tell(format!("host {host} keeps what it should lose: {error}"));
+            }
             return;
         }
         let loss = match self.rng.below(0..3) {

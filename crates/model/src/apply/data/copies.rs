@@ -4,6 +4,7 @@ use super::not_now;
 use crate::apply::Step;
 use crate::command::Refusal;
 use crate::id::{NodeId, TaskId};
+use crate::mutants::{Mutant, is};
 use crate::volume::change::PartAt;
 use crate::volume::copies::{Cause, CopyState, SecondCopy, Takeover};
 use crate::volume::restoring::{Aside, AsideCause};
@@ -121,7 +122,9 @@ impl Step<'_> {
             let state = match error {
                 // A full disk may be the cause, and this the only data that is left: users can ask again.
                 Some(_) => CopyState::Late { as_of_ms: None },
-                None if is_late && !accepts_loss => CopyState::Late { as_of_ms: None },
+                None if is_late && !accepts_loss && !is(Mutant::LateCopyTakesOver) => {
+                    CopyState::Late { as_of_ms: None }
+                }
                 None => return second.takeover.iter_mut().for_each(|it| it.ready = true),
             };
             (second.state, second.since_ms, second.takeover) = (state, at_ms, None);

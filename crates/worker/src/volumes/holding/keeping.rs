@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::lock;
+use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::PartCopy;
 use cluster_model::volume::copies::LEASE_OVER_MS;
 use cluster_pb::dispatcher::v1 as pb;
@@ -202,7 +203,7 @@ impl Holder {
         }
         // The last word may have come just before the order.
         let _ = self.write_note(held).await;
-        if checked.is_ok() && !item.home_has_stopped {
+        if checked.is_ok() && !item.home_has_stopped && !is(Mutant::TakeoverTooEarly) {
             // The list with the order has come, so no answer follows this one.
             let answered_at = lock(&held.known).answered_at;
             sleep_until(answered_at + Duration::from_millis(LEASE_OVER_MS)).await;

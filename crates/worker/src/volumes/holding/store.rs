@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use cluster_model::mutants::{Mutant, is};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
@@ -129,6 +130,9 @@ impl Store {
     }
 
     pub fn sync(&self) -> io::Result<()> {
+        if is(Mutant::AnswerBeforeSync) {
+            return Ok(());
+        }
         self.file_systems.sync(self.copy())
     }
 
