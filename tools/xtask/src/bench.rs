@@ -6,6 +6,7 @@
 //! markdown. `cargo xtask bench scale` is another matter: many simulated workers, no containers.
 
 pub mod check;
+mod data;
 mod docker;
 mod figures;
 mod idle;
@@ -63,6 +64,8 @@ enum What {
     Network(network::Args),
     /// Measure what routes cost, beside nginx, HAProxy and Caddy.
     Ingress(ingress::Args),
+    /// Measure what moves, second copies, takeovers, backups and rollbacks cost a PostgreSQL.
+    Data(data::Args),
 }
 
 pub fn run(args: &Args) -> Result<()> {
@@ -72,6 +75,7 @@ pub fn run(args: &Args) -> Result<()> {
         Some(What::Images(args)) => images::run(args),
         Some(What::Network(args)) => network::run(args),
         Some(What::Ingress(args)) => ingress::run(args),
+        Some(What::Data(args)) => data::run(args),
         None => waits(args),
     }
 }
