@@ -8,6 +8,7 @@
 
 mod child;
 mod error;
+mod locks;
 mod program;
 mod progress;
 mod reading;

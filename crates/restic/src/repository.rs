@@ -134,8 +134,4 @@ impl Repository {
         }
         attempt().await
     }
-
-    pub(crate) async fn unlock(&self) -> Result<(), Error> {
-        self.run(&Call::of(&["unlock"])).await.map(drop)
-    }
 }

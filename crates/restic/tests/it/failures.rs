@@ -1,6 +1,7 @@
 //! What goes wrong is named, and leaves no snapshot.
 
 use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -79,6 +80,36 @@ async fn a_process_that_is_killed_takes_restic_along_before_that_stores_half_a_s
     let ended = waitpid(Pid::from_raw(restic.trim().parse().unwrap()), None).unwrap();
     assert!(matches!(ended, WaitStatus::Signaled(_, Signal::SIGKILL, _)), "{ended:?}");
     assert_eq!(fs::read_dir(folder.path().join("repository/snapshots")).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn a_process_that_got_the_number_of_a_dead_restic_gets_no_signal() {
+    let folder = tempfile::tempdir().unwrap();
+    let repository = made(folder.path()).await;
+    // A restic under another name stands for that process. Each `unlock`, which would signal it, is noted.
+    let (program, asked) = (folder.path().join("program"), folder.path().join("asked"));
+    let script = format!(
+        "#!/bin/sh\ncase \"$*\" in *unlock) touch {};; esac\nexec restic \"$@\"\n",
+        asked.display()
+    );
+    fs::write(&program, script).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
+    let path = std::env::var_os("PATH").unwrap();
+    let restic = std::env::split_paths(&path).map(|it| it.join("restic")).find(|it| it.exists());
+    let database = folder.path().join("database");
+    symlink(restic.unwrap(), &database).unwrap();
+    let (owner, repository) =
+        (repository.clone().with_program(database), repository.with_program(program));
+    let store = || repository.store_stream(LABEL, "dump", &b"rows"[..], async { Ok(()) });
+
+    let meanwhile = async {
+        store().await.unwrap();
+        Err("given up".to_owned())
+    };
+    owner.store_stream(LABEL, "dump", repeat(b'x').take(1 << 20), meanwhile).await.unwrap_err();
+    assert_eq!((asked.exists(), locks(folder.path())), (false, 1));
+    store().await.unwrap();
+    assert_eq!((asked.exists(), locks(folder.path())), (true, 0), "now its number is free");
 }
 
 fn locks(folder: &Path) -> usize {
