@@ -5,14 +5,22 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use nix::errno::Errno;
+use nix::fcntl::AT_FDCWD;
+use nix::sys::stat::{UtimensatFlags, utimensat};
+use nix::sys::time::TimeSpec;
 
 use crate::volumes::claims::Claim;
-use crate::volumes::file_systems::{Form, Kind};
-use crate::volumes::subvolumes::Shelf;
-use crate::volumes::{Volumes, sized};
+use crate::volumes::file_systems::{FileSystems, Form, Kind};
+use crate::volumes::subvolumes::{Shelf, Subvolumes};
+use crate::volumes::{Volumes, age, sized};
 
 /// Files of several names are counted once, as long as there are no more of them.
 const LINKED_MAX: usize = 1_000_000;
+/// The inode of the empty folder that a snapshot has in place of a subvolume.
+const LEFT_OUT: u64 = 2;
 
 pub struct Source {
     pub folder: PathBuf,
@@ -43,7 +51,7 @@ pub fn open(volumes: &Volumes, claim: &Claim, form: Form, ticket: u64) -> io::Re
             // Of a try that broke off.
             subvolumes.delete(Shelf::Backup, ticket)?;
             match subvolumes.data().try_exists()? {
-                true => subvolumes.snapshot(Shelf::Backup, ticket)?,
+                true => snapshot(&**file_systems, &subvolumes, ticket)?,
                 false => {
                     subvolumes.folder(Shelf::Backup)?;
                     let _alone = subvolumes.alone()?;
@@ -67,6 +75,58 @@ pub fn open(volumes: &Volumes, claim: &Claim, form: Form, ticket: u64) -> io::Re
     Ok(Source { bytes: size(&folder), folder, is_snapshot: kind == Some(Kind::Btrfs) })
 }
 
+/// Of `data`, which tasks may be writing.
+fn snapshot(file_systems: &dyn FileSystems, of: &Subvolumes, ticket: u64) -> io::Result<PathBuf> {
+    let since = age::doubtful_since(SystemTime::now());
+    of.folder(Shelf::Backup)?;
+    let snapshot = of.path(Shelf::Backup, ticket);
+    file_systems.snapshot(&of.data(), &snapshot, true)?;
+    if let Err(error) = prepare(&snapshot, &of.data(), since) {
+        // Tidying removes it otherwise.
+        let _ = of.delete(Shelf::Backup, ticket);
+        return Err(error);
+    }
+    Ok(snapshot)
+}
+
+/// Refuses a snapshot that lacks a subvolume of `data`, and gives its young files a ctime that they never have there.
+///
+/// A snapshot may have the times of a write and not yet its bytes. restic passes over files whose times it knows, so
+/// each later backup would have the old bytes too, until the file is written again.
+fn prepare(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> {
+    let mut folders = vec![PathBuf::new()];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(snapshot.join(&folder))? {
+            let entry = entry?;
+            let (file, name) = (entry.metadata()?, folder.join(entry.file_name()));
+            if file.is_dir() {
+                // After a rollback, `data` itself has only such a folder.
+                let is_subvolume = |own: fs::Metadata| own.ino() != LEFT_OUT;
+                if file.ino() == LEFT_OUT
+                    && data.join(&name).symlink_metadata().is_ok_and(is_subvolume)
+                {
+                    return Err(io::Error::other(format!(
+                        "`{}` in it is a btrfs subvolume, which backups would leave out: replace it by a folder",
+                        name.display()
+                    )));
+                }
+                folders.push(name);
+            } else if file.is_file() && file.ctime() >= since {
+                let (same, flags) = (
+                    TimeSpec::new(file.mtime(), file.mtime_nsec()),
+                    UtimensatFlags::NoFollowSymlink,
+                );
+                match utimensat(AT_FDCWD, &entry.path(), &TimeSpec::UTIME_OMIT, &same, flags) {
+                    // It is immutable or can only grow, which its size shows.
+                    Ok(()) | Err(Errno::EPERM) => {}
+                    Err(errno) => return Err(errno.into()),
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Of the files in it. What goes meanwhile does not count, and restic reports what cannot be read.
 fn size(folder: &Path) -> u64 {
     let (mut folders, mut linked, mut bytes) = (vec![folder.to_owned()], BTreeSet::new(), 0u64);
@@ -82,4 +142,38 @@ fn size(folder: &Path) -> u64 {
         }
     }
     bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volumes::sized::bench::{BTRFS, Bench};
+
+    #[test]
+    fn a_file_that_was_just_written_is_read_again_by_the_next_backup() {
+        let bench = Bench::new();
+        let (copy, volumes) = (bench.btrfs(1), bench.volumes(bench.file_systems.clone()));
+        fs::create_dir(copy.data().join("base")).expect("made");
+        fs::write(copy.data().join("base/table"), "rows").expect("written");
+        let source = open(&volumes, &bench.claim(1), BTRFS, 7).expect("opened");
+        let [own, read] =
+            [copy.data(), source.folder].map(|it| it.join("base/table").metadata().expect("there"));
+        assert_ne!((own.ctime(), own.ctime_nsec()), (read.ctime(), read.ctime_nsec()));
+        assert_eq!(own.modified().expect("a time"), read.modified().expect("a time"));
+    }
+
+    #[test]
+    fn data_with_a_subvolume_is_not_backed_up_without_it() {
+        let bench = Bench::new();
+        let (copy, volumes) = (bench.btrfs(1), bench.volumes(bench.file_systems.clone()));
+        bench.file_systems.create(&copy.data().join("inner")).expect("made");
+        let refused = open(&volumes, &bench.claim(1), BTRFS, 7).err().expect("refused");
+        assert!(refused.to_string().starts_with("`inner` in it is a btrfs subvolume"), "{refused}");
+        assert_eq!(copy.list(Shelf::Backup).expect("listed"), [0u64; 0]);
+
+        let earlier = copy.snapshot(Shelf::Snapshots, 1).expect("made");
+        bench.file_systems.delete(&copy.data().join("inner")).expect("deleted");
+        copy.replace(&earlier, 2).expect("rolled back");
+        open(&volumes, &bench.claim(1), BTRFS, 7).expect("an empty folder is no loss");
+    }
 }
