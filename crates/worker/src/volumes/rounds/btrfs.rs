@@ -21,6 +21,8 @@ use super::messages::FRAME_MAX;
 use super::{Differences, Listing, Reader, Writer, blocking};
 use crate::volumes::{btrfs, sized};
 
+/// Stands before what the program complains about, also in the other node's refusal.
+pub const COMPLAINT: &str = "btrfs: ";
 /// So much of what a program complains about is kept.
 const COMPLAINT_MAX: u64 = 16 << 10;
 
@@ -137,7 +139,7 @@ fn judge(output: Output) -> io::Result<Output> {
     let said = String::from_utf8_lossy(&output.stderr);
     let reason = said.lines().find_map(|line| line.strip_prefix("ERROR: "));
     Err(io::Error::other(match reason.or(said.lines().next_back()) {
-        Some(reason) => format!("btrfs: {reason}"),
+        Some(reason) => format!("{COMPLAINT}{reason}"),
         None => format!("btrfs ended with {}", output.status),
     }))
 }

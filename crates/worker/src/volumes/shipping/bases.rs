@@ -20,6 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::Shipper;
 use super::round::Parcel;
 use crate::volumes::file_systems::Space;
+use crate::volumes::rounds::btrfs::COMPLAINT;
 use crate::volumes::rounds::{Name, blocking, named};
 use crate::volumes::subvolumes::{Shelf, Subvolumes};
 
@@ -31,6 +32,9 @@ const REST: Duration = Duration::from_secs(30);
 const UNUSED: Duration = Duration::from_secs(3600);
 /// In place of an epoch: the rounds that were found in a copy, for whoever may have them.
 const FOUND: u64 = 0;
+/// After btrfs failed at so many differences, a whole copy is sent. The same difference would fail for ever: it has
+/// zeros in place of new holes, which may not fit, and kernels have had faults with certain renames.
+const FAILURES_MAX: u32 = 3;
 
 /// By copy, and by the epoch that it is sent to.
 #[derive(Default)]
@@ -51,6 +55,8 @@ struct Kept {
     /// When the older of the two was made.
     free_bytes: Option<u64>,
     used_at: Instant,
+    /// Of btrfs, since the last round arrived.
+    failures: u32,
 }
 
 impl Bases {
@@ -62,7 +68,13 @@ impl Bases {
 
     fn get(&self, copy: &Path, epoch: u64) -> Arc<Base> {
         let new = || {
-            let kept = Kept { common: None, sent: None, free_bytes: None, used_at: Instant::now() };
+            let kept = Kept {
+                common: None,
+                sent: None,
+                free_bytes: None,
+                used_at: Instant::now(),
+                failures: 0,
+            };
             let crowded_at = watch::Sender::new(None);
             Arc::new(Base { turn: tokio::sync::Mutex::new(()), kept: Mutex::new(kept), crowded_at })
         };
@@ -101,6 +113,19 @@ impl Base {
     pub fn advance(&self, space: Space) {
         let mut kept = lock(&self.kept);
         (kept.common, kept.free_bytes) = (kept.sent.take(), Some(space.free_bytes));
+        kept.failures = 0;
+    }
+
+    /// A connection that breaks says nothing against the difference.
+    pub fn note_failure(&self, error: &io::Error) {
+        if error.to_string().contains(COMPLAINT) {
+            let mut kept = lock(&self.kept);
+            kept.failures = kept.failures.saturating_add(1);
+        }
+    }
+
+    pub fn needs_whole(&self) -> bool {
+        lock(&self.kept).failures >= FAILURES_MAX
     }
 
     /// Resolves when a round has to make way for the writer. Somebody waits for a move, so that is tried at once.

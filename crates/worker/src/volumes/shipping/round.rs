@@ -134,7 +134,10 @@ impl Shipper {
         if theirs.len() != parts.len() {
             return Err(io::Error::other("the other node answered for other parts"));
         }
-        let parents = parts.iter().zip(&theirs).map(|(part, has)| common(&part.listing, has));
+        let parents = parts
+            .iter()
+            .zip(&theirs)
+            .map(|(part, has)| common(&part.listing, has).filter(|_| !part.base.needs_whole()));
         let parents: Vec<Option<Name>> = parents.collect();
         let listings = parts.iter().map(|part| &part.listing).chain(&theirs);
         let newest = listings.flat_map(|listing| listing.rounds.keys()).max();
@@ -161,7 +164,8 @@ impl Shipper {
             for name in lacking(&part.listing, has, round) {
                 let step = Step::Take { part: place, name, whole: parent.is_none() };
                 messages::write(&mut said, &step).await?;
-                self.send(&part.subvolumes, name, parent, &mut heard, &mut said).await?;
+                let sent = self.send(&part.subvolumes, name, parent, &mut heard, &mut said).await;
+                sent.inspect_err(|error| part.base.note_failure(error))?;
                 parent = Some(name);
             }
         }

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 
+use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 use super::*;
@@ -190,6 +191,23 @@ async fn a_round_that_broke_off_does_not_count() {
     assert_eq!(b.ready().await.error, "");
     assert_eq!((b.read(1, 2).as_str(), b.open(1, 2).join("table").exists()), ("first", false));
     assert_eq!(sized::read_folder(&incoming).expect("listed").len(), 0);
+}
+
+#[tokio::test]
+async fn a_whole_copy_follows_a_difference_that_never_fits() {
+    let nodes = Nodes::new();
+    let Nodes { a, b, .. } = &nodes;
+    let table = a.open(1, 1).join("table");
+    fill(&table, 70, 1);
+    nodes.ship().await;
+    // A difference has zeros for the hole, which do not fit beside the old bytes.
+    let hole = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    let file = fs::File::options().write(true).open(&table).expect("open");
+    fallocate(&file, hole, 0, 69 << 20).expect("punched");
+    a.write(1, 1, "hollow");
+    b.has(1, 2, "hollow").await;
+    a.ship(&[]);
+    assert!(same(&b.open(1, 2).join("table"), &table));
 }
 
 #[tokio::test]
