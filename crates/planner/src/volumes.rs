@@ -175,6 +175,11 @@ pub(crate) fn is_tried_again<'a>(
     task: &'a Task,
     now_ms: u64,
 ) -> Option<&'a Trouble> {
+    // A restore, or a backup that stops the task, does not wait for that.
+    let is_needed = |part: &Part| part.is_closed() && part.transfer.is_none();
+    if parts_of(state, service, task).any(|(.., part)| is_needed(part)) {
+        return None;
+    }
     let mut troubles =
         parts_of(state, service, task).filter_map(|(_, _, part)| part.trouble.as_ref());
     troubles.find(|trouble| due(now_ms, trouble.at_ms, RETRY_MS + BEGIN_MS).is_some())

@@ -46,6 +46,22 @@ fn a_restore_stops_the_task_and_can_be_taken_back() {
 }
 
 #[test]
+fn a_restore_does_not_wait_behind_a_move_that_failed() {
+    let mut world = backed_up(Protection::default());
+    world.finish("data", None);
+    let home = world.part("data").home;
+    let to = world.state.nodes().map(|node| node.id).find(|node| *node != home);
+    world.disks.cut_off = true;
+    let (volume, at_ms) = ("data".to_owned(), world.now_ms);
+    world.apply(Command::MovePart { volume, part: FIRST, to, ticket: 9, at_ms }).expect("begun");
+    world.protect(1);
+    assert!(world.part("data").trouble.is_some() && world.runs_on().is_some());
+    restore(&mut world, files(), false).expect("begun");
+    world.protect(1);
+    assert_eq!(world.runs_on(), None);
+}
+
+#[test]
 fn a_restore_elsewhere_needs_the_word_that_the_home_is_off() {
     let mut world = backed_up(Protection::default());
     world.finish("data", None);
