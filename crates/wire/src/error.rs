@@ -63,7 +63,7 @@ codes! {
     NetworkInUse = "E0114", FailedPrecondition, false, "`clusterctl service update --network-rm` takes a service out of it";
     FileInUse = "E0115", FailedPrecondition, false, "`clusterctl service update --secret-rm` or `--config-rm` takes it from a service";
     VolumeInUse = "E0116", FailedPrecondition, false, "`clusterctl service rm` or `service update --mount-rm` lets go of it";
-    HasData = "E0117", FailedPrecondition, false, "move it away with `clusterctl volume move`, or use --force to give it up";
+    HasData = "E0117", FailedPrecondition, false, "move it away with `clusterctl volume move`, or use --force to give it up; only what has a second copy or a backup comes back";
     NoCertificate = "E0201", Unauthenticated, false, "use a context of this cluster (`clusterctl context ls`)";
     WrongRole = "E0202", PermissionDenied, false, "this certificate's role may not make this call";
     WrongToken = "E0203", Unauthenticated, false, "get the present token with `clusterctl cluster token --role worker|manager`";

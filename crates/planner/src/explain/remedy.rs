@@ -32,11 +32,16 @@ pub(super) fn all(view: &State, task: &Task, tally: &Tally<'_>) -> Vec<String> {
     for node in gone {
         let name = &node.name;
         remedies.push(format!("start the worker of {name}"));
-        remedies.push(format!(
-            "or, if {name} never comes back, give up all data there: clusterctl node rm --force {name}"
-        ));
+        let ways: Vec<String> = tally.ways_back(node).collect();
+        if ways.is_empty() {
+            remedies.push(format!(
+                "or, if {name} never comes back, give up all data there: clusterctl node rm --force {name}"
+            ));
+        }
+        remedies.extend(ways);
     }
-    let bound = task.extras.target.is_some() || tally.homes().next().is_some();
+    let bound =
+        task.extras.target.is_some() || tally.homes().next().is_some() || tally.has_lost_data();
     if !bound && (room || tally.nodes.is_empty()) && tally.suitable.is_empty() {
         remedies.push("add a node: `clusterctl cluster token --role worker` prints how".to_owned());
     }

@@ -122,6 +122,19 @@ impl<'a> Tally<'a> {
         homes.filter_map(|(_, home)| self.state.node(home))
     }
 
+    /// Its data was on a node that was removed, and no new node would bring it back.
+    pub fn has_lost_data(&self) -> bool {
+        self.state.parts_for(self.seeker).any(|(.., part)| part.lost && part.restore.is_none())
+    }
+
+    /// How the task's data on this node, which is away, can come back without it.
+    pub fn ways_back(&self, node: &Node) -> impl Iterator<Item = String> {
+        let there = self.state.parts_for(self.seeker).filter(|(.., part)| part.home == node.id);
+        there.filter_map(|(volume, _, part)| {
+            next_for_data(self.state, part).map(|next| format!("or, for volume {volume}: {next}"))
+        })
+    }
+
     fn add(&mut self, obstacle: Obstacle, candidate: &Candidate<'a>) {
         self.nodes.entry(obstacle).or_default().push(candidate.node);
         let (free, most) = (candidate.free(), &mut self.most);

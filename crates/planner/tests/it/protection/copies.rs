@@ -114,6 +114,10 @@ fn a_late_copy_waits_for_a_user_whoever_knows_that_it_is_late() {
         }
         world.protect(2 * LEASE_OVER_S);
         assert_eq!((world.part("data").home, world.part("data").takeover()), (home, None));
+        let said =
+            cluster_planner::explain::task(&world.state, world.holder(DB, 1).id, world.now_ms);
+        let helps = said.remedies.join("\n");
+        assert!(helps.contains("volume takeover") && !helps.contains("give up"), "{helps}");
         let refusal = order(&mut world, Cause::Off, false).expect_err("late").to_string();
         assert!(refusal.contains("--accept-loss"), "{refusal}");
         order(&mut world, Cause::Off, true).expect("accepted");
