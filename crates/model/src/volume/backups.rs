@@ -10,6 +10,8 @@ use crate::id::{NodeId, TaskId};
 
 /// Each check reads one of so many parts of a repository.
 pub const CHECK_SUBSETS: u32 = 20;
+/// So many of the last backups stay, unless the user names a number.
+const NEWEST_KEPT: u32 = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -116,6 +118,11 @@ impl Keep {
     /// Without the last ones, a backup of damaged data would replace a good one of the same hour.
     pub const USUAL: Keep =
         Keep { last: 3, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
+
+    /// Rules by time alone would let a backup of damaged data push out the good one from minutes before.
+    pub fn with_newest(self) -> Self {
+        Self { last: if self.last == 0 { NEWEST_KEPT } else { self.last }, ..self }
+    }
 
     fn counts(&mut self) -> [(&'static str, &mut u32); 6] {
         let Keep { last, hourly, daily, weekly, monthly, yearly } = self;

@@ -198,6 +198,19 @@ fn missing_data_pushes_no_backup_out_and_checks_leave_nothing() {
             assert_eq!(backups.run(item).await.error, "");
         }
         assert_eq!(fs::read_dir(left.parent().unwrap()).unwrap().count(), 0);
+
+        // The managers know of a backup that the target lacks; then the target is gone.
+        let knowing = |ticket, work: Work| pb::BackUpPart {
+            work: work.into(),
+            newest: "0123abcd".into(),
+            ..backups.backup(ticket, stored(2, EXT4))
+        };
+        let other = backups.run(knowing(6, Work::Verify)).await.error;
+        assert!(other.contains("no backup 0123abcd"), "{other}");
+        let target = PathBuf::from(backups.repository().address);
+        fs::remove_dir_all(&target).unwrap();
+        let gone = backups.run(knowing(7, Work::Backup)).await.error;
+        assert!(gone.contains("mount that storage") && !target.exists(), "{gone}");
         backups.close(2);
         machine.stop(scope).await;
         machine

@@ -150,17 +150,43 @@ pub fn restore_time(size: u64) -> String {
     format!("about {} at {} MB/s", span(rounded * 1000), RESTORED_BYTES_PER_S / 1_000_000)
 }
 
-pub async fn stored(text: &str, invocation: &Invocation) -> Result<ListBackupsResponse, Error> {
+/// `volumes` must have been read before: a backup that is made in between is not missing.
+pub async fn stored(
+    text: &str,
+    volumes: &[Volume],
+    invocation: &mut Invocation,
+) -> Result<ListBackupsResponse, Error> {
     let (volume, part) = part(text);
     let timeout = invocation.global.timeout.saturating_add(LISTING);
     let client = Client::open(&invocation.global.selection(), timeout)?;
-    client.with_clock(&invocation.clock).list_backups(ListBackupsRequest { volume, part }).await
+    let request = ListBackupsRequest { volume, part };
+    let stored = client.with_clock(&invocation.clock).list_backups(request).await?;
+    missing(&stored, volumes).iter().for_each(|line| invocation.printer.say(line));
+    Ok(stored)
+}
+
+/// A target that is not mounted looks like one that never had backups.
+fn missing(stored: &ListBackupsResponse, volumes: &[Volume]) -> Option<String> {
+    let (volume, name) = part(&stored.part);
+    let volume = volumes.iter().find(|known| known.name == volume)?;
+    let last = part_of(volume, &name).ok()?.backups.as_ref()?.last.as_ref()?;
+    let is_there = stored.backups.iter().any(|it| it.id == last.id || it.at_ms >= last.at_ms);
+    (!is_there).then(|| {
+        format!(
+            "warning: backup {} of {} is missing at {}; see whether all workers have that storage",
+            last.id,
+            Zone::local_or_utc().show(last.at_ms),
+            stored.repository
+        )
+    })
 }
 
 pub async fn list(args: &ListArgs, invocation: &mut Invocation) -> Result<(), Error> {
     // Managers that cannot be reached are found out here, without the longer wait.
     invocation.client()?.refuse_unless_protects_volumes().await?;
-    let ListBackupsResponse { part, backups, repository } = stored(&args.part, invocation).await?;
+    let volumes = all(false, false, invocation).await?;
+    let ListBackupsResponse { part, backups, repository } =
+        stored(&args.part, &volumes, invocation).await?;
     let view =
         ListView { part, repository, backups: backups.into_iter().map(Into::into).collect() };
     let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);

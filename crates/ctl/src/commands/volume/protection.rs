@@ -36,7 +36,7 @@ pub struct Flags {
     backup_every: Option<u64>,
 
     /// Which backups to keep: the last one of so many hours (h), days (d), weeks (w), months (m) and years (y); a bare
-    /// number keeps the last ones (default: 3,24h,7d,4w)
+    /// number keeps so many last ones instead of 5 (default: 3,24h,7d,4w)
     #[arg(long, value_name = "COUNTS", value_parser = backup_keep)]
     backup_keep: Option<String>,
 
@@ -213,7 +213,7 @@ fn conversion(shown: &str, part: &VolumePart, room: &str) -> String {
 fn keeps_fewer(before: &ProtectionView, after: &ProtectionView) -> bool {
     let counts = |view: &ProtectionView| {
         let Keep { last, hourly, daily, weekly, monthly, yearly } =
-            view.backup_keep.parse().unwrap_or_default();
+            view.backup_keep.parse::<Keep>().unwrap_or_default().with_newest();
         [last, hourly, daily, weekly, monthly, yearly]
     };
     counts(before).into_iter().zip(counts(after)).any(|(before, after)| after < before)

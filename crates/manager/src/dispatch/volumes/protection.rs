@@ -111,7 +111,7 @@ fn back_up(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::BackUpPar
     let second = kept.second.as_ref().filter(|second| second.node == node);
     let protection = &volume.spec.protection;
     let Keep { last, hourly, daily, weekly, monthly, yearly } =
-        protection.backup_keep.unwrap_or(Keep::USUAL);
+        protection.backup_keep.unwrap_or(Keep::USUAL).with_newest();
     Some(pb::BackUpPart {
         ticket: run.ticket,
         work: match run.work {
@@ -127,6 +127,7 @@ fn back_up(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::BackUpPar
         task_id: run.task.map(|task| task.to_string()).unwrap_or_default(),
         stopped: run.stops,
         subset: kept.backups.checks % CHECK_SUBSETS + 1,
+        newest: kept.backups.last.as_ref().map(|last| last.id.clone()).unwrap_or_default(),
     })
 }
 

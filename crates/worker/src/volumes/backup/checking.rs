@@ -32,7 +32,7 @@ impl Job {
         // With a cache of its own all comes from the target, as on a new machine.
         let repository = repository.stepping_back().working_in(scratch.join("restic"));
         let restoring = async {
-            let (backup, method) = self.while_wanted(find(&repository, host, "")).await?;
+            let (backup, method) = self.while_wanted(find(&repository, host, &item.newest)).await?;
             if method == Method::Dump {
                 let mut nowhere = tokio::io::sink();
                 let bytes =

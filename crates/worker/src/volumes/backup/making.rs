@@ -1,5 +1,8 @@
 //! Makes a backup, and forgets those that are no longer kept.
 
+use std::io;
+use std::path::Path;
+
 use cluster_daemon::date_ms;
 use cluster_model::volume::backups::Method;
 use cluster_model::volume::restoring::ASIDE_MS;
@@ -21,6 +24,10 @@ impl Job {
         let node = &self.volumes.node;
         let (repository, host) = repository(node, item.repository.as_ref())?;
         let repository = if item.stopped { repository } else { repository.stepping_back() };
+        if let Some(folder) = repository.target().path().filter(|_| !item.newest.is_empty()) {
+            let (folder, name) = (folder.to_owned(), node.name.clone());
+            self.while_wanted(blocking(move || need_folder(&folder, &name))).await?;
+        }
         let earlier = self.while_wanted(repository.open()).await?;
         let (id, bytes, method) = if item.command.is_empty() {
             self.store_files(item, &repository, host).await?
@@ -64,6 +71,17 @@ impl Job {
         }
         stored.map(|id| (id, source.bytes, method))
     }
+}
+
+/// Where a share is not mounted, a new repository would be made on the node's own disk, and all would seem well.
+fn need_folder(folder: &Path, node: &str) -> io::Result<()> {
+    if folder.try_exists()? {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "{}, which had its backups, is missing on {node}; mount that storage there, or create the folder to begin anew",
+        folder.display()
+    )))
 }
 
 async fn forget(

@@ -92,6 +92,7 @@ fn an_update_keeps_what_it_does_not_name_and_asks_before_it_gives_something_up()
     for (line, cost) in [
         ("volume update --copies 1 db", "second copy of db/1 on worker-3 is removed"),
         ("volume update --backup-keep 7d db", "those beyond 7d are removed"),
+        ("volume update --backup-keep 2,24h,7d,4w db", "those beyond 2,24h,7d,4w are removed"),
     ] {
         let (said, sent) = update(line);
         assert!(sent.is_none() && said.contains(cost), "{said}");

@@ -76,6 +76,10 @@ fn a_backup_ends_with_its_own_outcome() {
     assert!(ran.code == 1 && manager.sent::<BackUpVolumeRequest>()[0].verify, "{}", ran.err);
     let (ran, _manager) = run(&[part()], "volume backups -q db");
     assert_eq!(ran.out, "dd01\naa01\naa02\n");
+    assert_eq!(run(&[with("", None)], "volume backups -q db").0.err, "");
+    let backups = Some(PartBackups { last: Some(backup("bb03", 0)), ..Default::default() });
+    let (ran, _manager) = run(&[VolumePart { backups, ..part() }], "volume backups -q db");
+    has(&ran.err, &["warning: backup bb03", "is missing at /backups/volumes/db/1"]);
 }
 
 #[test]
