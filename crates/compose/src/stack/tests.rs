@@ -285,6 +285,8 @@ fn options_of_volumes_are_those_of_dockers_own_driver() {
     assert_eq!(films.options.len(), 3);
     let beside = with("{type: none, o: bind, device: ./data}").unwrap_err().to_string();
     assert!(beside.contains("at the service"), "{beside}");
+    let mistyped = with("{backup-evry: 6h}").unwrap_err().to_string();
+    assert!(mistyped.contains("backup-every"), "{mistyped}");
     let refused = with("{iops: 1000}").unwrap_err().to_string();
     assert!(
         refused.starts_with("compose.yaml:4: volumes.data") && refused.contains("iops"),

@@ -128,8 +128,11 @@ async fn measured(name: &str, invocation: &mut Invocation) -> Result<Volume, Err
 }
 
 fn unknown(name: &str) -> Error {
-    Error::refused(format!("this cluster has no volume `{name}`"))
-        .hint("`clusterctl volume ls` lists them")
+    let hint = match name.split_once('/') {
+        Some((volume, _)) => format!("this command is for all parts of a volume: name `{volume}`"),
+        None => "`clusterctl volume ls` lists them".to_owned(),
+    };
+    Error::refused(format!("this cluster has no volume `{name}`")).hint(hint)
 }
 
 /// An empty name stands for the only one.

@@ -9,7 +9,7 @@ use crate::Problem;
 use crate::stack::part::{Part, unknown};
 use crate::stack::{ExternalKind, Notice};
 use crate::values::amount::bytes;
-use crate::values::protection::ProtectionChange;
+use crate::values::protection::{KEYS, ProtectionChange};
 
 impl Objects<'_> {
     /// The name of a volume, and the spec to create it with if it does not exist.
@@ -52,7 +52,15 @@ impl Objects<'_> {
                             _ if ProtectionChange::has_key(key) => {
                                 protection.set(key, Some(value)).map_err(|why| part.refuse(why))?;
                             }
-                            _ => drop(spec.options.insert(key.to_owned(), value.to_owned())),
+                            ("type" | "o" | "device", _) => {
+                                spec.options.insert(key.to_owned(), value.to_owned());
+                            }
+                            _ => {
+                                return Err(part.refuse(format!(
+                                    "is unknown; use size, {}; or type, o and device, as for Docker's local driver",
+                                    KEYS.join(", ")
+                                )));
+                            }
                         }
                     }
                 }

@@ -69,7 +69,9 @@ impl PartView {
         let facts = [
             Some(second.node.clone()),
             second.node_down.then(|| "down".to_owned()),
-            (second.state != "current" || second.age_ms.is_none()).then(|| second.state.clone()),
+            // On a node that is down it gets nothing, whatever was last known of it.
+            (second.state != "current" || second.age_ms.is_none() && !second.node_down)
+                .then(|| second.state.clone()),
             second.age_ms.map(|ms| format!("{} old", age(ms))),
         ];
         facts.into_iter().flatten().collect::<Vec<_>>().join(", ")
