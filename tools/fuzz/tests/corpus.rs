@@ -87,6 +87,7 @@ replays![
     router,
     traefik,
     uploaded_chain,
+    backup_target,
 ];
 
 /// What no input of a corpus holds: nothing, and a lot of the same.

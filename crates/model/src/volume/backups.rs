@@ -115,9 +115,8 @@ impl Backups {
 }
 
 impl Keep {
-    /// Without the last ones, a backup of damaged data would replace a good one of the same hour.
     pub const USUAL: Keep =
-        Keep { last: 3, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
+        Keep { last: 0, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
 
     /// Rules by time alone would let a backup of damaged data push out the good one from minutes before.
     pub fn with_newest(self) -> Self {

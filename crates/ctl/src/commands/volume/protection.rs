@@ -36,7 +36,7 @@ pub struct Flags {
     backup_every: Option<u64>,
 
     /// Which backups to keep: the last one of so many hours (h), days (d), weeks (w), months (m) and years (y); a bare
-    /// number keeps so many last ones instead of 5 (default: 3,24h,7d,4w)
+    /// number keeps so many last ones instead of 5 (default: 24h,7d,4w)
     #[arg(long, value_name = "COUNTS", value_parser = backup_keep)]
     backup_keep: Option<String>,
 

@@ -88,7 +88,7 @@ fn an_update_keeps_what_it_does_not_name_and_asks_before_it_gives_something_up()
     assert_eq!(update("volume update --label-add a=b db").1, Some(None));
     let hourly = VolumeProtection { backup_every_ms: 3_600_000, ..two_copies() };
     assert_eq!(update("volume update --backup-every 1h db").1, Some(Some(hourly)));
-    assert!(update("volume update --backup-keep 3,24h,7d,4w,12m db").1.is_some());
+    assert!(update("volume update --backup-keep 24h,7d,4w,12m db").1.is_some());
     for (line, cost) in [
         ("volume update --copies 1 db", "second copy of db/1 on worker-3 is removed"),
         ("volume update --backup-keep 7d db", "those beyond 7d are removed"),
