@@ -10,6 +10,7 @@ pub mod events;
 pub mod exec;
 pub mod explain;
 pub mod image;
+pub mod import;
 pub mod inspect;
 pub mod lab;
 pub mod log_target;
@@ -80,6 +81,9 @@ pub enum Command {
     /// Manage the cluster: settings, join tokens, certificates and snapshots
     #[command(subcommand)]
     Cluster(cluster::Verb),
+    /// Take over what runs on Docker
+    #[command(subcommand)]
+    Import(import::Verb),
     /// Run a program in a running task
     Exec(exec::Args),
     /// Copy files to or from a running task
@@ -145,6 +149,7 @@ fn act(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
         Command::Manager(verb) => wait(manager::run(verb, invocation)).map(|()| 0),
         Command::Metrics(verb) => wait(metrics::run(verb, invocation)).map(|()| 0),
         Command::Image(verb) => wait(image::run(verb, invocation)).map(|()| 0),
+        Command::Import(verb) => wait(import::run(verb, invocation)).map(|()| 0),
         Command::Secret(verb) => wait(secrets::run_secret(verb, invocation)).map(|()| 0),
         Command::Config(verb) => wait(secrets::run_config(verb, invocation)).map(|()| 0),
         Command::Network(verb) => wait(network::run(verb, invocation)).map(|()| 0),

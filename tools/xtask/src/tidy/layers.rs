@@ -34,6 +34,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cluster-client",
         &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire", "cluster-identity"],
     ),
+    ("cluster-import", &["cluster-client", "cluster-compose"]),
     // Putting a daemon on a machine: checks of the machine, settings, systemd.
     (
         "cluster-setup",
@@ -97,6 +98,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-input",
             "cluster-copy",
             "cluster-compose",
+            "cluster-import",
             "cluster-client",
         ],
     ),
