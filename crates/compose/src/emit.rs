@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::node::{Map, Node, Value};
-use crate::scalar::{Meaning, meaning, reads_otherwise};
+use crate::scalar::reads_otherwise;
 
 pub fn emit(root: &Node) -> String {
     let mut text = String::new();
@@ -20,7 +20,7 @@ fn block(map: &Map, indent: usize, text: &mut String) {
     for (place, (key, node)) in map.iter().enumerate() {
         // The first key of a list's item stands behind its dash.
         let margin = if place == 0 && text.ends_with("- ") { 0 } else { indent };
-        let _ = write!(text, "{:margin$}{}:", "", written(key, meaning(key) == Meaning::Text));
+        let _ = write!(text, "{:margin$}{}:", "", written(key, false));
         value(node, indent, text);
     }
 }
@@ -81,7 +81,8 @@ fn written(text: &str, is_plain: bool) -> String {
             '\\' => quoted.push_str("\\\\"),
             '\n' => quoted.push_str("\\n"),
             '\t' => quoted.push_str("\\t"),
-            c if c.is_control() => {
+            // YAML 1.1 takes the first two for line breaks, and allows the others in no file.
+            c if c.is_control() || "\u{2028}\u{2029}\u{feff}\u{fffe}\u{ffff}".contains(c) => {
                 let _ = write!(quoted, "\\u{:04x}", u32::from(c));
             }
             c => quoted.push(c),

@@ -66,12 +66,14 @@ pub struct Object {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Volume {
-    /// As Docker has it; a written file gives it the same name here.
+    /// As the file names it: like Docker, unless that name is none here.
     pub name: String,
+    /// Empty for a folder beside a project's file, which becomes a volume here.
+    pub docker_name: String,
     pub driver: String,
     /// Those of the driver, such as `type` and `device`. With any, the data is not in Docker's folder.
     pub options: Vec<(String, String)>,
-    /// The machines that are known to have a folder of this name.
+    /// The machines that are known to have a folder of this name; of several, those that `x-data-on` leaves.
     pub holders: Vec<Holder>,
 }
 
@@ -103,6 +105,8 @@ pub struct Image {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     pub weight: Weight,
+    /// The application cannot move until the file is changed.
+    pub blocks: bool,
     /// The service in the file; `None` if it is about all.
     pub service: Option<String>,
     pub file: String,
@@ -117,7 +121,7 @@ pub enum Weight {
     Note,
     /// It runs, but not quite as on Docker.
     Difference,
-    /// It does not run, or not with its data, until the user has acted.
+    /// The user has to decide or do something.
     NeedsYou,
 }
 

@@ -19,6 +19,8 @@ mod show;
 use clap::Subcommand;
 use cluster_client::Error;
 
+pub use self::compare::check;
+pub use self::files::{Files, Project};
 pub use self::present::stack_of;
 pub use self::show::is_complete;
 use super::service::logs;

@@ -60,6 +60,16 @@ pub struct Project {
 }
 
 impl Files {
+    /// As if a command line had named them.
+    pub fn of(application: &cluster_import::Application) -> Self {
+        Self {
+            stack: Some(application.name.clone()),
+            files: application.files.clone(),
+            env_file: application.env_files.clone(),
+            profile: application.profiles.clone(),
+        }
+    }
+
     pub fn read(&self) -> Result<Project, Error> {
         let files = match self.files.as_slice() {
             [] => self.chosen()?,
@@ -190,6 +200,15 @@ impl Project {
 
     /// What it asks for.
     pub fn read(&self) -> Result<Stack, Error> {
+        self.with_surroundings(|around| stack::read(&self.loaded.root, around)).map_err(refused)
+    }
+
+    /// The folders beside the file that are volumes here, each with its volume's name.
+    pub fn data_folders(&self) -> Vec<(PathBuf, String)> {
+        self.with_surroundings(|around| stack::data_folders(&self.loaded.root, around))
+    }
+
+    fn with_surroundings<T>(&self, read: impl FnOnce(&Surroundings<'_>) -> T) -> T {
         let variables = |name: &str| variable(&self.variables, name);
         let around = Surroundings {
             name: &self.name,
@@ -202,7 +221,7 @@ impl Project {
             prunes: self.prunes,
             knows_routes: self.knows_routes,
         };
-        stack::read(&self.loaded.root, &around).map_err(refused)
+        read(&around)
     }
 
     /// From now on it is read beside what the cluster has.
