@@ -28,7 +28,7 @@ mod templates;
 mod traefik;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::CreateNetworkRequest;
@@ -244,11 +244,6 @@ pub fn read(root: &Node, around: &Surroundings<'_>) -> Result<Stack, Problem> {
         }
     }
     Ok(stack)
-}
-
-/// The folders beside the file that volumes stand for, each with its volume's name.
-pub fn data_folders(root: &Node, around: &Surroundings<'_>) -> Vec<(PathBuf, String)> {
-    Objects::new(&Part::whole(root), around).data_folders()
 }
 
 /// `replaced`: keys of services that are left out, and that nothing waits for.

@@ -68,12 +68,11 @@ pub struct Object {
 pub struct Volume {
     /// As the file names it: like Docker, unless that name is none here.
     pub name: String,
-    /// Empty for a folder beside a project's file, which becomes a volume here.
     pub docker_name: String,
     pub driver: String,
     /// Those of the driver, such as `type` and `device`. With any, the data is not in Docker's folder.
     pub options: Vec<(String, String)>,
-    /// The machines that are known to have a folder of this name; of several, those that `x-data-on` leaves.
+    /// The machines that are known to have a folder of this name.
     pub holders: Vec<Holder>,
 }
 
@@ -105,7 +104,7 @@ pub struct Image {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     pub weight: Weight,
-    /// The application cannot move until the file is changed.
+    /// The application cannot move until the user has acted.
     pub blocks: bool,
     /// The service in the file; `None` if it is about all.
     pub service: Option<String>,

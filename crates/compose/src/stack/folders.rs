@@ -96,10 +96,6 @@ impl Folders {
         folders
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(path, kept)| (path.as_str(), kept.volume.as_str()))
-    }
-
     pub fn find(&self, path: &str) -> Option<DataFolder> {
         let path = plain(path);
         // The innermost of the folders that contain the path.

@@ -69,12 +69,6 @@ impl<'a> Objects<'a> {
         self.folders.find(path)
     }
 
-    /// All places for data, as this program finds them, with their volumes.
-    pub fn data_folders(&self) -> Vec<(PathBuf, String)> {
-        let all = self.folders.all();
-        all.map(|(path, volume)| (self.path(path).into(), volume.to_owned())).collect()
-    }
-
     /// Places for data within a folder, by their paths from it, with their volumes.
     pub fn data_folders_below(&self, path: &str) -> Vec<(String, String)> {
         self.folders.below(path)

@@ -203,12 +203,7 @@ impl Project {
         self.with_surroundings(|around| stack::read(&self.loaded.root, around)).map_err(refused)
     }
 
-    /// The folders beside the file that are volumes here, each with its volume's name.
-    pub fn data_folders(&self) -> Vec<(PathBuf, String)> {
-        self.with_surroundings(|around| stack::data_folders(&self.loaded.root, around))
-    }
-
-    fn with_surroundings<T>(&self, read: impl FnOnce(&Surroundings<'_>) -> T) -> T {
+    pub fn with_surroundings<T>(&self, read: impl FnOnce(&Surroundings<'_>) -> T) -> T {
         let variables = |name: &str| variable(&self.variables, name);
         let around = Surroundings {
             name: &self.name,
