@@ -6,6 +6,7 @@
 
 mod apps;
 mod data;
+mod docker;
 mod durable;
 mod machine;
 mod moves;

@@ -47,6 +47,11 @@ impl Store {
         Self { folder: folder.to_owned() }
     }
 
+    /// Where it is.
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
     /// All names, sorted.
     pub fn names(&self) -> Result<Vec<String>, Error> {
         let folder = self.folder.join("contexts");

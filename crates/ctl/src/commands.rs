@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod completions;
 pub mod context;
 pub mod cp;
+pub mod docker_api;
 pub mod doctor;
 pub mod events;
 pub mod exec;
@@ -98,6 +99,7 @@ pub enum Command {
     /// Explain why a task runs where it does, or why it waits
     Explain(explain::Args),
     Events(Box<events::Args>),
+    DockerApi(docker_api::Args),
     /// Manage contexts: the clusters that you connect to
     #[command(subcommand)]
     Context(context::Verb),
@@ -162,6 +164,7 @@ fn act(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
         Command::Exec(args) => wait(exec::run(args, invocation)),
         Command::Run(args) => wait(run::run(args, invocation)),
         Command::Events(args) => wait(events::run(args, invocation)).map(|()| 0),
+        Command::DockerApi(args) => wait(docker_api::run(args, invocation)).map(|()| 0),
         Command::Top(args) => wait(top::run(args, invocation)).map(|()| 0),
         Command::Explain(args) => wait(explain::run(args, invocation)).map(|()| 0),
         Command::Context(verb) => wait(context::run(verb, invocation)).map(|()| 0),

@@ -126,6 +126,9 @@ impl Step<'_> {
             Command::UpdateFile { kind, name, content, roll, at_ms } => {
                 self.update_file(*kind, name, content, *roll, *at_ms)
             }
+            Command::LabelFile { kind, name, labels, at_ms } => {
+                self.label_file(*kind, name, labels, *at_ms)
+            }
             Command::RemoveFile { kind, name } => self.remove_file(*kind, name),
             Command::CreateVolume { name, spec, from, at_ms } => {
                 self.create_volume(name, spec, from.as_ref(), *at_ms)

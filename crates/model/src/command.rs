@@ -287,6 +287,13 @@ pub enum Command {
         #[serde(deserialize_with = "carried::deserialize")]
         command: Box<Command>,
     },
+    /// Replaces the labels of a secret or config.
+    LabelFile {
+        kind: FileKind,
+        name: String,
+        labels: BTreeMap<String, String>,
+        at_ms: u64,
+    },
 }
 
 /// A volume that a service needs.

@@ -15,8 +15,8 @@ mod stored;
 pub use health::{Check, Health, Probe};
 pub use job::{JobPolicy, Overlap, Schedule};
 pub use options::{
-    Attachment, CheckTimes, ContainerOptions, EndpointMode, Host, LogOptions, Tmpfs, Ulimit,
-    VolumeMount,
+    Attachment, CheckTimes, ContainerOptions, DockerSocket, EndpointMode, Host, LogOptions, Tmpfs,
+    Ulimit, VolumeMount,
 };
 pub use placement::{Affinity, AffinityTarget, Placement, Strategy};
 pub use ports::{Port, PortSpec, Protocol, Source};
@@ -29,6 +29,10 @@ pub const ATTENDED_LABEL: &str = "cluster.attended";
 /// The input of a container with this label stays open, and nothing comes: Docker's `stdin_open`. Older workers pass
 /// over it.
 pub const OPEN_STDIN_LABEL: &str = "cluster.open-stdin";
+
+/// A service with this label may do more than discover through its Docker socket: `view` or `manage`. A label, so that a
+/// grant replaces no task, and no rollback brings back one that was taken away.
+pub const DOCKER_API_LABEL: &str = "cluster.docker-api";
 
 /// Label that says which application a service belongs to.
 const APPLICATION: &str = "com.docker.stack.namespace";

@@ -11,8 +11,8 @@ use crate::spec::{ContainerOptions, TaskSpec};
 /// What workers of this release understand. A release whose specs can say something new raises it, and
 /// tells in [`TaskSpec::needs`] which specs do. 0: 0.1.0; 1: options of containers; 2: no network
 /// or the node's, ports of UDP, secrets and configs; 3: parts of volumes; 4: routes; 5: btrfs, second copies and backups;
-/// 6: monitoring.
-pub const UNDERSTANDS: u32 = KNOWS_MONITORING;
+/// 6: monitoring; 7: Docker sockets.
+pub const UNDERSTANDS: u32 = KNOWS_DOCKER;
 
 /// From this one on workers say whether they have a router, and how they encrypt.
 const TELLS_OF_NETWORKS: u32 = 2;
@@ -24,6 +24,8 @@ pub const KNOWS_ROUTES: u32 = 4;
 pub const KNOWS_COPIES: u32 = 5;
 /// From this one on workers measure, search and forward logs, and keep the last lines of others.
 pub const KNOWS_MONITORING: u32 = 6;
+/// From this one on workers give tasks Docker sockets, and list their processes.
+pub const KNOWS_DOCKER: u32 = 7;
 
 const LABEL: &str = "cluster.understands";
 /// Where the worker has a router for its tasks: the largest packet that its machine sends to others.
@@ -51,6 +53,9 @@ impl TaskSpec {
     /// `apply` asks this, so the steps between stay.
     pub fn needs(&self) -> u32 {
         let options = &self.container.options;
+        if options.docker_socket.is_some() {
+            return KNOWS_DOCKER;
+        }
         // An older worker would store the spec without it, and send lines once it is upgraded.
         if options.log.keep_off {
             return KNOWS_MONITORING;

@@ -1,6 +1,9 @@
 //! Objects of the state as users see them: model -> protobuf.
 
+use std::net::Ipv4Addr;
+
 use cluster_model::endpoint::{Backend, ServiceEndpoints};
+use cluster_model::id::NetworkId;
 use cluster_model::node::{Availability, Generic, NodeDescription, NodeState};
 use cluster_model::service::Event;
 use cluster_model::spec::{Mode, PortSpec};
@@ -59,6 +62,9 @@ pub fn service_with(state: &State, service: &Service, counts: Counts) -> pb::Ser
     let mode = service.spec.mode;
     let Counts { running, outdated, completed, .. } = counts;
     let desired = desired(state, service, counts);
+    let addresses = state.addresses_of_service(service);
+    let addresses: Vec<_> =
+        addresses.map(|(id, address, _)| network_address((id, address))).collect();
     pb::Service {
         id: service.id.to_string(),
         version: service.version,
@@ -84,11 +90,8 @@ pub fn service_with(state: &State, service: &Service, counts: Counts) -> pb::Ser
             _ => 0,
         },
         events: service.events.iter().map(event).collect(),
-        address: state
-            .addresses_of_service(service)
-            .next()
-            .map(|(_, address, _)| address.to_string())
-            .unwrap_or_default(),
+        address: addresses.first().map(|first| first.address.clone()).unwrap_or_default(),
+        addresses,
         routing: service.routed.as_ref().map(|routed| routing_to_pb(&routed.routing)),
         has_hook: service.routed.as_ref().is_some_and(|routed| routed.hook_digest.is_some()),
     }
@@ -189,6 +192,7 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
     let spec = service.and_then(|service| service.task_spec(task.revision));
     let node = task.node.and_then(|id| state.node(id));
     let text = |text: &Option<std::sync::Arc<str>>| text.as_deref().unwrap_or("").to_owned();
+    let addresses: Vec<_> = state.addresses_of_task(task).map(network_address).collect();
     pb::Task {
         id: task.id.to_string(),
         service_id: task.service.to_string(),
@@ -222,12 +226,13 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
             .and_then(|id| state.node(id))
             .map(|node| node.name.clone())
             .unwrap_or_default(),
-        address: state
-            .addresses_of_task(task)
-            .next()
-            .map(|(_, address)| address.to_string())
-            .unwrap_or_default(),
+        address: addresses.first().map(|first| first.address.clone()).unwrap_or_default(),
+        addresses,
     }
+}
+
+fn network_address((network, address): (NetworkId, Ipv4Addr)) -> pb::NetworkAddress {
+    pb::NetworkAddress { network_id: network.to_string(), address: address.to_string() }
 }
 
 pub fn node(state: &State, node: &Node) -> pb::Node {

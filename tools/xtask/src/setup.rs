@@ -130,6 +130,16 @@ pub const MONITORING: &[Tool] = &[
     },
 ];
 
+/// Docker itself: what users move in from, what our answers are compared with, and its clients.
+pub const DOCKER: &[Tool] = &[
+    Tool { program: "dockerd", package: "docker.io", purpose: "a Swarm to move in from" },
+    Tool {
+        program: "/usr/bin/docker-compose",
+        package: "docker-compose",
+        purpose: "a Compose project to move in",
+    },
+];
+
 /// Packages that Debian starts a service for, of the same name and mostly on all addresses. The tests start their own.
 const SERVICES: &[&str] = &["docker-registry", "prometheus", "prometheus-node-exporter", "rsyslog"];
 

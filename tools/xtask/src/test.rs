@@ -53,6 +53,7 @@ fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {
         setup::VISITORS,
         setup::DATA,
         setup::MONITORING,
+        setup::DOCKER,
         setup::python::TOOLS,
         setup::VALGRIND,
         setup::firewalls(),

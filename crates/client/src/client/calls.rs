@@ -109,8 +109,10 @@ calls! {
     Read list_files: ListFilesRequest -> pb::ListFilesResponse;
     Write create_file: CreateFileRequest -> pb::CreateFileResponse;
     Write update_file: UpdateFileRequest -> pb::UpdateFileResponse;
+    Write label_file: LabelFileRequest -> pb::LabelFileResponse;
     Write remove_file: RemoveFileRequest -> pb::RemoveFileResponse;
     Read read_config: ReadConfigRequest -> pb::ReadConfigResponse;
     Read list_images: ListImagesRequest -> pb::ListImagesResponse;
+    Read resolve_image: ResolveImageRequest -> pb::ResolveImageResponse;
     Write remove_images: RemoveImagesRequest -> pb::RemoveImagesResponse;
 }

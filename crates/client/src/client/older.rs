@@ -7,7 +7,8 @@ use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as types;
 use cluster_wire::releases::{
-    KNOWS_ROUTES, MONITORS, PROTECTS_VOLUMES, QUEUES_CHANGES, REPLACES_SERVICES, UNDERSTANDS,
+    KNOWS_ROUTES, MONITORS, PROTECTS_VOLUMES, QUEUES_CHANGES, REPLACES_SERVICES, SERVES_DOCKER,
+    UNDERSTANDS,
 };
 use cluster_wire::{Code, Failure};
 
@@ -112,6 +113,8 @@ fn of_service(spec: Option<&types::ServiceSpec>) -> Newer {
             let log = container.options.as_ref().and_then(|options| options.log);
             let keep_off = log.filter(|log| log.keep_off);
             later.extend(keep_off.map(|_| (MONITORS, "options.log.keep_off".to_owned())));
+            let socket = container.options.iter().filter(|options| options.docker_socket.is_some());
+            later.extend(socket.map(|_| (SERVES_DOCKER, "options.docker_socket".to_owned())));
             has_newest_option = container.options.iter().any(|of| options(of, &mut fields));
         }
     }
@@ -161,8 +164,9 @@ fn mounts(mounts: &[types::Mount], fields: &mut Vec<String>) {
 /// Returns whether options are set beyond those of the second release. Such an option needs no line here: until a
 /// release lists it, it is sent only to managers that understand as much as this program.
 fn options(options: &types::ContainerOptions, fields: &mut Vec<String>) -> bool {
-    // Managers write the digest.
-    let mut rest = types::ContainerOptions { image_digest: None, ..options.clone() };
+    // Managers write the digest, and the socket is of a later release.
+    let mut rest =
+        types::ContainerOptions { image_digest: None, docker_socket: None, ..options.clone() };
     let set = [
         ("cap_add", was_set(&mut rest.cap_add)),
         ("cap_drop", was_set(&mut rest.cap_drop)),

@@ -151,7 +151,7 @@ impl Reading<'_> {
     async fn read(&mut self, client: &mut Client, printer: &mut Printer) -> Result<bool, Error> {
         let Args { follow, stale, .. } = *self.args;
         let request =
-            WatchRequest { events: Some(self.query.clone()), objects: false, follow, stale };
+            WatchRequest { events: Some(self.query.clone()), follow, stale, ..Default::default() };
         let mut stream = client.watch(request).await?;
         while let Some(response) =
             stream.message().await.map_err(|status| Error::from_status(&status))?

@@ -421,6 +421,8 @@ usual! {
         let (rolling, left) = (vec!["db".into()], vec!["web".into()]);
         pb::UpdateFileResponse { version: 2, rolling, left }
     };
+    label_file(LabelFileRequest) -> LabelFileResponse: |_, _| pb::LabelFileResponse {};
+    resolve_image(ResolveImageRequest) -> ResolveImageResponse: |_, _| pb::ResolveImageResponse::default();
     remove_file(RemoveFileRequest) -> RemoveFileResponse: |_, _| pb::RemoveFileResponse {};
     read_config(ReadConfigRequest) -> ReadConfigResponse: |_, _| {
         pb::ReadConfigResponse { content: b"debug=1".to_vec() }

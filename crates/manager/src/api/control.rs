@@ -104,6 +104,7 @@ control! {
     log_targets::list_log_targets(ListLogTargetsRequest) -> ListLogTargetsResponse;
     log_targets::remove_log_target(RemoveLogTargetRequest) -> RemoveLogTargetResponse;
     images::list_images(ListImagesRequest) -> ListImagesResponse;
+    images::resolve_image(ResolveImageRequest) -> ResolveImageResponse;
     images::remove_images(RemoveImagesRequest) -> RemoveImagesResponse;
     networks::list_networks(ListNetworksRequest) -> ListNetworksResponse;
     networks::create_network(CreateNetworkRequest) -> CreateNetworkResponse;
@@ -142,6 +143,7 @@ control! {
     secrets::list_files(ListFilesRequest) -> ListFilesResponse;
     secrets::create_file(CreateFileRequest) -> CreateFileResponse;
     secrets::update_file(UpdateFileRequest) -> UpdateFileResponse;
+    secrets::label_file(LabelFileRequest) -> LabelFileResponse;
     secrets::remove_file(RemoveFileRequest) -> RemoveFileResponse;
     secrets::read_config(ReadConfigRequest) -> ReadConfigResponse;
 

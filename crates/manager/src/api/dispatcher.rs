@@ -32,6 +32,15 @@ impl Dispatcher for DispatcherService {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<pb::ManagerMessage, Status>> + Send>>;
     type FetchArchiveStream = archives::Parts;
     type ServeExecStream = Pin<Box<dyn Stream<Item = Result<ExecRequest, Status>> + Send>>;
+    type ServeDockerStream =
+        Pin<Box<dyn Stream<Item = Result<pb::ServeDockerResponse, Status>> + Send>>;
+
+    async fn serve_docker(
+        &self,
+        _: Request<Streaming<pb::ServeDockerRequest>>,
+    ) -> Result<Response<Self::ServeDockerStream>, Status> {
+        Err(Status::unimplemented("no worker gives tasks Docker sockets yet"))
+    }
 
     async fn session(
         &self,

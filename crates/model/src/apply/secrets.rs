@@ -1,6 +1,6 @@
 //! Secrets and configs: their versions, and the services that follow them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Step;
@@ -64,6 +64,23 @@ impl Step<'_> {
             self.roll_followers(&file, at_ms);
         }
         self.forget_unused_versions();
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn label_file(
+        &mut self,
+        kind: FileKind,
+        name: &str,
+        labels: &BTreeMap<String, String>,
+        at_ms: u64,
+    ) -> Result<Reply, Refusal> {
+        validate::labels("labels", labels.iter()).map_err(Refusal::Invalid)?;
+        let present = self.existing_file(kind, name)?;
+        if present.labels != *labels {
+            let file =
+                StoredFile { labels: labels.clone(), updated_at_ms: at_ms, ..present.clone() };
+            self.state.put_file(kind, name, file);
+        }
         Ok(Reply::Done)
     }
 

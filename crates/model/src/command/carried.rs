@@ -26,6 +26,7 @@ impl Command {
             | Command::CreateNetwork { at_ms, .. }
             | Command::CreateFile { at_ms, .. }
             | Command::UpdateFile { at_ms, .. }
+            | Command::LabelFile { at_ms, .. }
             | Command::CreateVolume { at_ms, .. }
             | Command::WriteService { at_ms, .. }
             | Command::RemoveVolume { at_ms, .. }

@@ -18,8 +18,9 @@ const OF_0_2: u8 = 4;
 const OF_QUEUES: u8 = 7;
 const OF_ROUTES: u8 = 8;
 const OF_PROTECTION: u8 = 9;
-/// The set of 0.3.0, which also brought sets 5 to 9. Later releases open one set each.
-const OF_0_3: u8 = 10;
+const OF_MONITORING: u8 = 10;
+/// The set of 0.3.0, which also brought sets 5 to 10. Later releases open one set each.
+const OF_0_3: u8 = 11;
 /// The newest set that this program understands.
 pub const COMMANDS: u8 = OF_0_3;
 
@@ -42,8 +43,12 @@ fn set_of(spec: &ServiceSpec) -> u8 {
 impl Command {
     /// The oldest set that a manager must understand to apply this command with all that it carries.
     pub fn set(&self) -> u8 {
-        if self.service_spec().is_some_and(|spec| spec.task.container.options.log.keep_off) {
+        let options = self.service_spec().map(|spec| &spec.task.container.options);
+        if options.is_some_and(|options| options.docker_socket.is_some()) {
             return OF_0_3;
+        }
+        if options.is_some_and(|options| options.log.keep_off) {
+            return OF_MONITORING;
         }
         if self.volume_specs().any(|spec| !spec.protection.is_none()) {
             return OF_PROTECTION;
@@ -76,8 +81,9 @@ impl Command {
             | Command::ChangeIngress(_)
             | Command::ChangeCertificates(_) => OF_ROUTES,
             Command::ChangeData { .. } => OF_PROTECTION,
-            Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_0_3,
-            Command::By { command, .. } => command.set().max(OF_0_3),
+            Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
+            Command::By { command, .. } => command.set().max(OF_MONITORING),
+            Command::LabelFile { .. } => OF_0_3,
             Command::Bootstrap(_)
             | Command::RemoveService { .. }
             | Command::RollBackService { .. }

@@ -88,6 +88,18 @@ pub struct ContainerOptions {
     /// A task whose health check fails goes on, and connections come to it where no task of the service is healthy.
     #[serde(skip_serializing_if = "unset")]
     pub keep_unhealthy: bool,
+    #[serde(skip_serializing_if = "unset")]
+    pub docker_socket: Option<DockerSocket>,
+}
+
+/// A socket on which the cluster answers Docker's API to this task alone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DockerSocket {
+    /// Its path in the container.
+    pub target: String,
+    /// Nothing can be changed through it, whatever the service was granted.
+    pub read_only: bool,
 }
 
 /// What a container gets of a volume, or of a folder of the node.

@@ -2,6 +2,7 @@
 
 pub(super) mod certificates;
 pub(super) mod data;
+mod docker;
 pub(super) mod monitoring;
 mod plans;
 pub(super) mod queue;
@@ -35,7 +36,7 @@ const TASK: TaskId = TaskId(1000);
 const AT_MS: u64 = 1_700_000_000_000;
 
 /// Number of kinds that `kind` tells apart.
-pub(super) const KINDS: usize = 45;
+pub(super) const KINDS: usize = 46;
 
 /// A command's kind. A new one needs a number here and a sample below.
 pub(super) fn kind(command: &Command) -> usize {
@@ -84,6 +85,7 @@ pub(super) fn kind(command: &Command) -> usize {
         Command::ChangeData { .. } => 41,
         Command::ChangeMonitoring { .. } => 42,
         Command::RecordEvents { .. } => 43,
+        Command::LabelFile { .. } => 45,
         Command::By { .. } => 44,
     }
 }
@@ -156,7 +158,8 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     }
     let newer = volumes::commands().into_iter().chain(users::commands()).chain(queue::commands());
     let newer = newer.chain(routes::commands()).chain(certificates::commands());
-    let newer = newer.chain(data::commands()).chain(monitoring::commands());
+    let newer =
+        newer.chain(data::commands()).chain(monitoring::commands()).chain(docker::commands());
     all.extend(newer.map(|(name, one)| (name.to_owned(), one)));
     for change in changes() {
         let name = format!("plan-{}", change_name(&change));

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use cluster_model::secrets::{FileKind, FileUse};
 use cluster_model::spec::{
-    Attachment, CheckTimes, ContainerOptions, EndpointMode, Host, LogOptions, Tmpfs, Ulimit,
+    Attachment, CheckTimes, ContainerOptions, DockerSocket, EndpointMode, Host, LogOptions, Tmpfs,
+    Ulimit,
 };
 use cluster_pb::types::v1 as pb;
 
@@ -71,6 +72,9 @@ pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, Decode
             start_interval_ms: check.start_interval_ms,
         },
         keep_unhealthy: options.keep_unhealthy,
+        docker_socket: options
+            .docker_socket
+            .map(|pb::DockerSocket { target, read_only }| DockerSocket { target, read_only }),
     })
 }
 
@@ -180,5 +184,9 @@ pub(super) fn to_pb(options: &ContainerOptions) -> pb::ContainerOptions {
             start_interval_ms: check.start_interval_ms,
         }),
         keep_unhealthy: options.keep_unhealthy,
+        docker_socket: options
+            .docker_socket
+            .clone()
+            .map(|DockerSocket { target, read_only }| pb::DockerSocket { target, read_only }),
     }
 }

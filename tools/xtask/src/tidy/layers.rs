@@ -35,6 +35,8 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire", "cluster-identity"],
     ),
     ("cluster-import", &["cluster-client", "cluster-compose"]),
+    // Docker's API over ours, for `clusterctl` and for managers.
+    ("cluster-docker", &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire"]),
     // Putting a daemon on a machine: checks of the machine, settings, systemd.
     (
         "cluster-setup",
@@ -100,6 +102,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-compose",
             "cluster-import",
             "cluster-client",
+            "cluster-docker",
         ],
     ),
 ];

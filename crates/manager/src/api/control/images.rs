@@ -8,7 +8,7 @@ use cluster_model::spec::ContainerSpec;
 use cluster_model::{NodeId, NodeState, Service, ServiceId, ServiceSpec, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
-use cluster_pb::dispatcher::v1::{ImageReply, ImageRequest, ListStored, Logins, Prune};
+use cluster_pb::dispatcher::v1::{ImageReply, ImageRequest, ListStored, Login, Logins, Prune};
 use cluster_pb::peer::v1::ImageAnswer;
 use cluster_wire::{Code, Failure};
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -42,7 +42,7 @@ pub async fn pin(context: &Context, spec: &mut ServiceSpec) -> Option<String> {
     if container.image.contains('@') || container.options.image_digest.is_some() {
         return None;
     }
-    match digest_of(context, &container.image).await {
+    match digest_of(context, &container.image, None).await {
         Resolved::Digest(digest) => {
             container.options.image_digest = Some(digest);
             None
@@ -92,7 +92,7 @@ pub async fn pin_again(
 }
 
 /// What an archive brought under a name comes first: Docker Hub may have somebody else's image there.
-async fn digest_of(context: &Context, image: &str) -> Resolved {
+async fn digest_of(context: &Context, image: &str, login: Option<Login>) -> Resolved {
     let state = context.raft.view().state;
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
     // In the order in which they joined: later ones may lack what was loaded.
@@ -106,7 +106,8 @@ async fn digest_of(context: &Context, image: &str) -> Resolved {
             return Resolved::Loaded(loaded);
         }
     }
-    let logins = Logins { logins: login_for(&state, image).into_iter().collect() };
+    let logins =
+        Logins { logins: login.or_else(|| login_for(&state, image)).into_iter().collect() };
     let ask = Some(Ask::Resolve(image.to_owned()));
     let request = ImageRequest { ask, logins: Some(logins), ..ImageRequest::default() };
     let mut answers = context.dispatch.images.ask_everywhere(&[], &request, RESOLVE_TIMEOUT).await;
@@ -115,6 +116,23 @@ async fn digest_of(context: &Context, image: &str) -> Resolved {
         Some(reply) if reply.error.is_empty() => Resolved::Digest(reply.digest),
         Some(reply) => Resolved::Failed(reply.error),
     }
+}
+
+pub async fn resolve_image(
+    context: &Context,
+    request: pb::ResolveImageRequest,
+) -> Result<pb::ResolveImageResponse, Failure> {
+    let pb::ResolveImageRequest { image, credentials } = request;
+    let registry = cluster_model::registry::repository(&image);
+    let login = credentials.is_some().then_some(Login { registry, credentials });
+    let mut response = pb::ResolveImageResponse::default();
+    match digest_of(context, &image, login).await {
+        Resolved::Digest(digest) => response.digest = digest,
+        Resolved::Loaded(last) => (response.digest, response.loaded) = (last.digest, true),
+        Resolved::NobodyToAsk => response.error = "no worker is there to look it up".to_owned(),
+        Resolved::Failed(why) => response.error = why,
+    }
+    Ok(response)
 }
 
 pub async fn list_images(

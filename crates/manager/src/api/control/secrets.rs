@@ -63,6 +63,27 @@ pub async fn update_file(
     Ok(pb::UpdateFileResponse { version: newest, rolling, left: left.unwrap_or_default() })
 }
 
+pub async fn label_file(
+    context: &Context,
+    request: pb::LabelFileRequest,
+) -> Result<pb::LabelFileResponse, Failure> {
+    let pb::LabelFileRequest { kind, name, labels, content } = request;
+    let kind = kind_of(kind)?;
+    let state = context.read(false).await?.state;
+    let file = state.file(kind, &name).ok_or_else(|| Failure::not_found(kind.name(), &name))?;
+    let newest = file.contents.get(&file.newest());
+    if content.map(Content::new).is_some_and(|content| Some(&content) != newest) {
+        let message = format!("{} `{name}` has another content", kind.name());
+        return Err(Failure::new(Code::Immutable, message));
+    }
+    if file.labels != labels {
+        let at_ms = context.clock.now_ms();
+        context.propose(Command::LabelFile { kind, name: name.clone(), labels, at_ms }).await?;
+        tracing::info!(name, "{} labelled", kind.name());
+    }
+    Ok(pb::LabelFileResponse {})
+}
+
 pub async fn remove_file(
     context: &Context,
     request: pb::RemoveFileRequest,
@@ -132,6 +153,7 @@ fn shown(state: &State, name: &str, file: &StoredFile) -> pb::StoredFile {
         name: name.to_owned(),
         labels: file.labels.clone(),
         template: file.template,
+        id: file.id,
         created_at_ms: file.created_at_ms,
         updated_at_ms: file.updated_at_ms,
         versions: file.contents.keys().copied().collect(),

@@ -34,7 +34,7 @@ pub async fn run(
     context: &Context,
     request: WatchRequest,
 ) -> Result<ReceiverStream<Result<WatchResponse, Status>>, Failure> {
-    let WatchRequest { events, objects, follow, stale } = request;
+    let WatchRequest { events, objects, follow, stale, revisions } = request;
     let query = events.map(Query::new).transpose()?;
     if query.is_none() && !objects {
         return Err(Failure::new(Code::InvalidField, "field `events`: set it, or `objects`"));
@@ -46,7 +46,7 @@ pub async fn run(
     let (sender, receiver) = mpsc::channel(1);
     let cursor = query.as_ref().and_then(|query| query.after);
     let seen = objects.then(State::default);
-    let mut reader = Reader { context: context.clone(), sender, query, cursor, seen };
+    let mut reader = Reader { context: context.clone(), sender, query, cursor, seen, revisions };
     context.dispatch.calls.spawn("watch", OnError::Log, async move {
         let is_there = reader.send(&view, true).await.is_some();
         // Or each reader would keep the state of its first moment in memory, for days.
@@ -82,6 +82,7 @@ struct Reader {
     cursor: Option<Cursor>,
     /// None: it wants no objects.
     seen: Option<State>,
+    revisions: bool,
 }
 
 impl Reader {
@@ -109,7 +110,7 @@ impl Reader {
         let seen = self.seen.as_mut().map(|seen| std::mem::replace(seen, view.state.clone()));
         let now_ms = self.context.clock.now_ms();
         let seen = seen.as_ref().unwrap_or(&view.state);
-        let mut objects = objects::pages(seen, &view.state, now_ms).peekable();
+        let mut objects = objects::pages(seen, &view.state, self.revisions, now_ms).peekable();
         let mut has_sent = false;
         loop {
             let mut response = objects.next().unwrap_or_default();

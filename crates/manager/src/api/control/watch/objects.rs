@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use cluster_model::{NodeId, ServiceId, State, TaskId};
-use cluster_pb::control::v1::WatchResponse;
+use cluster_model::{NodeId, Service, ServiceId, State, TaskId};
+use cluster_pb::control::v1::{ServiceRevisions, WatchResponse};
 use cluster_wire::object;
+use cluster_wire::spec::task_spec_to_pb;
 use prost::Message;
 
 use crate::api::control::task::Shown;
@@ -20,8 +21,9 @@ enum Object {
 }
 
 pub fn pages<'a>(
-    seen: &State,
+    seen: &'a State,
     state: &'a State,
+    with_revisions: bool,
     now_ms: u64,
 ) -> impl Iterator<Item = WatchResponse> + use<'a> {
     let mut left = changed(seen, state).into_iter().peekable();
@@ -36,8 +38,12 @@ pub fn pages<'a>(
                 }
                 Object::Service(id) => {
                     let service = state.service(id).filter(|service| !service.removed);
+                    let revisions = service.filter(|_| with_revisions);
+                    let revisions = revisions.and_then(|now| new_revisions(seen.service(id), now));
+                    let bytes = revisions.as_ref().map_or(0, Message::encoded_len);
+                    page.revisions.extend(revisions);
                     let service = service.map(|service| object::service(state, service));
-                    add(service, &mut page.services, id, &mut page.services_gone)
+                    bytes + add(service, &mut page.services, id, &mut page.services_gone)
                 }
                 Object::Task(id) => {
                     let task = state.task(id).map(|task| shown.task(task));
@@ -47,6 +53,15 @@ pub fn pages<'a>(
         }
         Some(page)
     })
+}
+
+fn new_revisions(before: Option<&Service>, now: &Service) -> Option<ServiceRevisions> {
+    let is_known = |before: &Service| {
+        before.version == now.version && before.revisions.keys().eq(now.revisions.keys())
+    };
+    let tasks = now.revisions.iter().map(|(number, it)| (*number, task_spec_to_pb(&it.task)));
+    (!before.is_some_and(is_known))
+        .then(|| ServiceRevisions { service_id: now.id.to_string(), tasks: tasks.collect() })
 }
 
 /// Services and nodes show numbers of their tasks, and tasks of a node that is down count as not running.

@@ -1,0 +1,5 @@
+//! Tasks as containers.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

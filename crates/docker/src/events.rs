@@ -1,0 +1,5 @@
+//! Docker's events.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

@@ -1,0 +1,5 @@
+//! Secrets and configs.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

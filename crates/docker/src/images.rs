@@ -1,0 +1,5 @@
+//! Images on the workers.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

@@ -1,0 +1,35 @@
+//! Docker's Engine API, as a translation over ours.
+//!
+//! An [`Engine`] answers connections that `clusterctl docker-api` or a manager hands it. `server` finds the `route` of a
+//! request, whose handler reads the `mirror` or calls [`Control`]. Each module of handlers lists its own routes.
+//!
+//! What never lives here: sockets, certificates, and rules of the cluster.
+
+mod access;
+mod call;
+mod containers;
+mod control;
+mod error;
+mod events;
+mod files;
+mod filters;
+mod find;
+mod ids;
+mod images;
+mod lenient;
+mod lists;
+mod mirror;
+mod networks;
+mod nodes;
+mod reply;
+mod route;
+mod server;
+mod services;
+mod system;
+mod tasks;
+mod time;
+mod unsupported;
+mod volumes;
+
+pub use control::{Control, Streamed};
+pub use server::{Caller, Engine};

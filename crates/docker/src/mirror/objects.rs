@@ -1,0 +1,103 @@
+//! The cluster at one moment. A clone is cheap, and shares what has not changed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cluster_pb::control::v1::WatchResponse;
+use cluster_pb::types::v1::{Node, Service, Task, TaskSpec};
+use imbl::{OrdMap, OrdSet};
+
+use crate::error::Error;
+use crate::find::find;
+
+/// All by our ids.
+#[derive(Clone, Debug, Default)]
+pub struct Objects {
+    /// Of the log.
+    pub index: u64,
+    pub services: OrdMap<String, Arc<Service>>,
+    /// Also those of removed services, while they stop.
+    pub tasks: OrdMap<String, Arc<Task>>,
+    pub workers: OrdMap<String, Arc<Node>>,
+    revisions: OrdMap<String, Arc<BTreeMap<u32, TaskSpec>>>,
+    tasks_by_service: OrdMap<String, OrdSet<String>>,
+}
+
+impl Objects {
+    pub fn apply(&mut self, changes: WatchResponse) {
+        self.index = changes.index;
+        self.services.extend(changes.services.into_iter().map(|it| (it.id.clone(), Arc::new(it))));
+        self.workers.extend(changes.nodes.into_iter().map(|it| (it.id.clone(), Arc::new(it))));
+        let revisions = changes.revisions.into_iter();
+        self.revisions.extend(revisions.map(|it| (it.service_id, Arc::new(it.tasks))));
+        for task in changes.tasks {
+            let siblings = self.tasks_by_service.entry(task.service_id.clone()).or_default();
+            siblings.insert(task.id.clone());
+            self.tasks.insert(task.id.clone(), Arc::new(task));
+        }
+        for id in &changes.nodes_gone {
+            self.workers.remove(id);
+        }
+        for id in &changes.services_gone {
+            self.services.remove(id);
+            self.forget_if_gone(id);
+        }
+        for id in &changes.tasks_gone {
+            let Some(task) = self.tasks.remove(id) else { continue };
+            self.tasks_by_service.entry(task.service_id.clone()).or_default().remove(id);
+            self.forget_if_gone(&task.service_id);
+        }
+    }
+
+    /// The tasks of a removed service need its revisions until the last has stopped.
+    fn forget_if_gone(&mut self, service_id: &str) {
+        if !self.services.contains_key(service_id) && self.tasks_of(service_id).next().is_none() {
+            self.revisions.remove(service_id);
+            self.tasks_by_service.remove(service_id);
+        }
+    }
+
+    pub fn find_service(&self, wanted: &str) -> Result<&Service, Error> {
+        if let Some(service) = self.services.get(wanted) {
+            return Ok(service);
+        }
+        let services = self.services.values().map(|service| {
+            let name = service.spec.as_ref().map_or("", |spec| spec.name.as_str());
+            (&service.id, name, &**service)
+        });
+        find("service", wanted, services)
+    }
+
+    pub fn tasks_of<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a Task> + use<'a> {
+        let ids = self.tasks_by_service.get(service_id).into_iter().flatten();
+        ids.filter_map(|id| self.tasks.get(id).map(|task| &**task))
+    }
+
+    pub fn revision(&self, service_id: &str, number: u32) -> Option<&TaskSpec> {
+        self.revisions.get(service_id)?.get(&number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_pb::control::v1::ServiceRevisions;
+
+    use super::*;
+
+    #[test]
+    fn revisions_stay_until_the_last_task_of_a_removed_service_is_gone() {
+        let mut objects = Objects::default();
+        let tasks = [(1, TaskSpec::default())].into();
+        objects.apply(WatchResponse {
+            services: vec![Service { id: "s".into(), ..Default::default() }],
+            revisions: vec![ServiceRevisions { service_id: "s".into(), tasks }],
+            tasks: vec![Task { id: "t".into(), service_id: "s".into(), ..Default::default() }],
+            ..Default::default()
+        });
+        objects.apply(WatchResponse { services_gone: vec!["s".into()], ..Default::default() });
+        assert_eq!(objects.tasks_of("s").count(), 1);
+        assert!(objects.revision("s", 1).is_some());
+        objects.apply(WatchResponse { tasks_gone: vec!["t".into()], ..Default::default() });
+        assert!(objects.revisions.is_empty() && objects.tasks_by_service.is_empty());
+    }
+}

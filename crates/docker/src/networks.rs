@@ -1,0 +1,5 @@
+//! Networks.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

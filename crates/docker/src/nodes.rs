@@ -1,0 +1,5 @@
+//! Nodes.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

@@ -1,0 +1,87 @@
+//! The forms of an answer.
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response, StatusCode};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::Frame;
+use serde_json::{Value, json};
+
+use crate::error::Error;
+
+/// Clients compare it whole: with a charset behind it, they print an error's JSON instead of its message.
+pub const JSON: &str = "application/json";
+
+pub type Reply = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
+
+pub fn empty(status: StatusCode) -> Reply {
+    whole(status, Bytes::new())
+}
+
+pub fn ok(value: Value) -> Reply {
+    with_status(StatusCode::OK, value)
+}
+
+pub fn list(values: impl IntoIterator<Item = Value>) -> Reply {
+    ok(values.into_iter().collect())
+}
+
+pub fn created(value: Value) -> Reply {
+    with_status(StatusCode::CREATED, value)
+}
+
+pub fn refusal(error: &Error) -> Reply {
+    with_status(error.status, json!({ "message": error.message }))
+}
+
+pub fn text(text: &'static str) -> Reply {
+    typed(whole(StatusCode::OK, text.into()), "text/plain; charset=utf-8")
+}
+
+/// The headers go at once, and each part when it is there. An error breaks the connection, so that no client takes
+/// what it got for all.
+pub fn stream(
+    content_type: &'static str,
+    parts: impl Stream<Item = Result<Bytes, Error>> + Send + 'static,
+) -> Reply {
+    let frames =
+        parts.map(|part| part.map(Frame::data).map_err(|it| std::io::Error::other(it.message)));
+    typed(Response::new(StreamBody::new(frames).boxed_unsync()), content_type)
+}
+
+/// One line of JSON, in which no field is `null`: what is absent is left out.
+pub fn line(mut value: Value) -> Bytes {
+    drop_nulls(&mut value);
+    // A `Value` always serializes.
+    let mut line = serde_json::to_vec(&value).unwrap_or_default();
+    line.push(b'\n');
+    line.into()
+}
+
+pub fn drop_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => fields.retain(|_, value| {
+            drop_nulls(value);
+            !value.is_null()
+        }),
+        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        _ => {}
+    }
+}
+
+fn with_status(status: StatusCode, value: Value) -> Reply {
+    typed(whole(status, line(value)), JSON)
+}
+
+fn whole(status: StatusCode, body: Bytes) -> Reply {
+    let mut reply = Response::new(Full::new(body).map_err(|never| match never {}).boxed_unsync());
+    *reply.status_mut() = status;
+    reply
+}
+
+fn typed(mut reply: Reply, content_type: &'static str) -> Reply {
+    reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    reply
+}

@@ -1,0 +1,5 @@
+//! Services.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

@@ -1,0 +1,5 @@
+//! Tasks.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

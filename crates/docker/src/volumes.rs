@@ -1,0 +1,5 @@
+//! Volumes.
+
+use crate::route::Route;
+
+pub const ROUTES: &[Route] = &[];

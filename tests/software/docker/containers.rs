@@ -1,0 +1,1 @@
+//! Tasks as containers: lists, logs, exec and events.

@@ -1,0 +1,1 @@
+//! Applications move in, and back.

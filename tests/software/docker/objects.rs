@@ -1,0 +1,1 @@
+//! Nodes, networks, secrets and stacks through the API.

@@ -1,0 +1,1 @@
+//! Services through the API.
