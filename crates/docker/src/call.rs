@@ -89,6 +89,12 @@ impl Call {
         lenient::read(&self.json().await?)
     }
 
+    /// Reads the body without keeping it, for as long as a body may take.
+    pub async fn skip_body(&mut self) {
+        let all = async { while let Some(Ok(_)) = self.request.body_mut().frame().await {} };
+        let _ = tokio::time::timeout(BODY_WITHIN, all).await;
+    }
+
     async fn bytes(&mut self) -> Result<Bytes, Error> {
         let body = Limited::new(self.request.body_mut(), BODY_BYTES_MAX).collect();
         match tokio::time::timeout(BODY_WITHIN, body).await {

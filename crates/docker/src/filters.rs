@@ -52,6 +52,21 @@ impl Filters {
         self.admit(name, |value| own.starts_with(value))
     }
 
+    /// How Docker compares the names of networks and volumes. Of its regular expressions, `^` and `$` are known.
+    pub fn admit_part(&self, name: &str, own: &str) -> bool {
+        let own = format!("^{own}$");
+        self.admit(name, |value| own.contains(value))
+    }
+
+    pub fn truth(&self, name: &str) -> Result<Option<bool>, Error> {
+        match self.values(name) {
+            [] => Ok(None),
+            [value] if matches!(value.as_str(), "1" | "true" | "True") => Ok(Some(true)),
+            [value] if matches!(value.as_str(), "0" | "false" | "False") => Ok(Some(false)),
+            _ => Err(Error::invalid(format!("invalid filter '{name}'; use true or false"))),
+        }
+    }
+
     /// Values are `KEY` or `KEY=VALUE`.
     pub fn admit_labels(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(name).iter().all(|wanted| match wanted.split_once('=') {

@@ -1,4 +1,4 @@
-//! What `Watch` does not bring: networks, secrets, configs and managers. Each is read at most twice a second, however
+//! What `Watch` does not bring: networks, secrets, configs, volumes, images and managers. Each is read at most twice a second, however
 //! many clients ask.
 
 use std::sync::Arc;
@@ -21,12 +21,14 @@ pub struct Lists {
     secrets: Kept<Vec<pb::StoredFile>>,
     configs: Kept<Vec<pb::StoredFile>>,
     cluster: Kept<pb::GetClusterResponse>,
+    volumes: Kept<Vec<pb::Volume>>,
+    images: Kept<Vec<pb::NodeImages>>,
 }
 
 impl Lists {
     pub fn new(control: Arc<dyn Control>) -> Self {
-        let (networks, secrets, configs, cluster) = Default::default();
-        Self { control, networks, secrets, configs, cluster }
+        let (networks, secrets, configs, cluster, volumes, images) = Default::default();
+        Self { control, networks, secrets, configs, cluster, volumes, images }
     }
 
     pub async fn networks(&self) -> Result<Arc<Vec<pb::Network>>, Error> {
@@ -40,6 +42,17 @@ impl Lists {
         kept.get(async { Ok(self.control.list_files(request).await?.files) }).await
     }
 
+    pub async fn volumes(&self) -> Result<Arc<Vec<pb::Volume>>, Error> {
+        let request = pb::ListVolumesRequest::default();
+        self.volumes.get(async { Ok(self.control.list_volumes(request).await?.volumes) }).await
+    }
+
+    /// Every worker is asked.
+    pub async fn images(&self) -> Result<Arc<Vec<pb::NodeImages>>, Error> {
+        let request = pb::ListImagesRequest::default();
+        self.images.get(async { Ok(self.control.list_images(request).await?.nodes) }).await
+    }
+
     /// With its managers.
     pub async fn cluster(&self) -> Result<Arc<pb::GetClusterResponse>, Error> {
         self.cluster.get(self.control.get_cluster(pb::GetClusterRequest::default())).await
@@ -51,6 +64,7 @@ impl Lists {
         self.secrets.forget().await;
         self.configs.forget().await;
         self.cluster.forget().await;
+        self.volumes.forget().await;
     }
 }
 

@@ -1,5 +1,92 @@
-//! Volumes.
+//! Volumes. Each is one of Docker's `local` driver, however many parts it has and wherever they are.
 
-use crate::route::Route;
+use std::collections::BTreeMap;
 
-pub const ROUTES: &[Route] = &[];
+use cluster_pb::control::v1::Volume;
+use http::StatusCode;
+use serde_json::{Value, json};
+
+use crate::access::{Rights, Scope};
+use crate::call::Call;
+use crate::error::Error;
+use crate::reply::{self, Reply};
+use crate::route::routes;
+use crate::time::moment;
+
+routes! {
+    GET "/volumes" Discover => list;
+    GET "/volumes/{}" Discover => inspect;
+}
+
+const DRIVER: &str = "local";
+
+fn labels(volume: &Volume) -> &BTreeMap<String, String> {
+    volume.spec.as_ref().map_or(const { &BTreeMap::new() }, |spec| &spec.labels)
+}
+
+fn shown(volume: &Volume, rights: &Rights) -> Value {
+    let mut options = volume.spec.as_ref().map(|spec| spec.options.clone()).unwrap_or_default();
+    // Mount options hold the passwords of network shares.
+    if let Some(mount) = options.get_mut("o").filter(|_| rights.scope == Scope::Discover) {
+        *mount = "***".to_owned();
+    }
+    let homes: BTreeMap<_, _> = volume.parts.iter().map(|it| (&it.name, &it.node)).collect();
+    json!({
+        "Name": volume.name,
+        "Driver": DRIVER,
+        "Scope": "local",
+        "Mountpoint": "",
+        "CreatedAt": moment(volume.created_at_ms),
+        "Labels": labels(volume),
+        "Options": options,
+        "Status": { "Nodes": homes },
+    })
+}
+
+/// Of a measured volume. A size of -1 is unknown.
+pub fn with_usage(volume: &Volume, rights: &Rights) -> Value {
+    let bytes: Option<u64> = volume.parts.iter().map(|part| part.used_bytes).sum();
+    let size = bytes.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(-1);
+    let mut shown = shown(volume, rights);
+    shown["UsageData"] = json!({ "Size": size, "RefCount": volume.services.len() });
+    shown
+}
+
+async fn list(call: Call) -> Result<Reply, Error> {
+    let filters = call.filters(&["dangling", "driver", "label", "name"])?;
+    let dangling = filters.truth("dangling")?;
+    let volumes = call.engine.lists.volumes().await?;
+    let volumes = volumes.iter().filter(|volume| {
+        filters.admit_part("name", &volume.name)
+            && filters.admit_equal("driver", DRIVER)
+            && filters.admit_labels("label", labels(volume))
+            && dangling.is_none_or(|wanted| wanted == volume.services.is_empty())
+    });
+    let volumes: Value = volumes.map(|volume| shown(volume, &call.rights)).collect();
+    Ok(reply::ok(json!({ "Volumes": volumes, "Warnings": [] })))
+}
+
+async fn inspect(call: Call) -> Result<Reply, Error> {
+    let volumes = call.engine.lists.volumes().await?;
+    let volume = volumes.iter().find(|volume| volume.name == call.name).ok_or_else(|| {
+        Error::new(StatusCode::NOT_FOUND, format!("get {}: no such volume", call.name))
+    })?;
+    Ok(reply::ok(shown(volume, &call.rights)))
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_pb::types::v1::VolumeSpec;
+
+    use super::*;
+
+    #[test]
+    fn who_may_only_discover_gets_no_mount_options() {
+        let options = [("o".to_owned(), "password=1".to_owned())].into();
+        let spec = Some(VolumeSpec { options, ..Default::default() });
+        let volume = Volume { spec, ..Default::default() };
+        let seen =
+            |scope| shown(&volume, &Rights { scope, ..Rights::OF_USERS })["Options"]["o"].take();
+        assert_eq!([Scope::Discover, Scope::View].map(seen), ["***", "password=1"]);
+    }
+}
