@@ -33,6 +33,8 @@ pub const OPEN_STDIN_LABEL: &str = "cluster.open-stdin";
 /// A service with this label may do more than discover through its Docker socket: `view` or `manage`. A label, so that a
 /// grant replaces no task, and no rollback brings back one that was taken away.
 pub const DOCKER_API_LABEL: &str = "cluster.docker-api";
+/// Its values, weakest first.
+pub const DOCKER_API_SCOPES: [&str; 3] = ["discover", "view", "manage"];
 
 /// Label that says which application a service belongs to.
 const APPLICATION: &str = "com.docker.stack.namespace";

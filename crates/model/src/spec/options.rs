@@ -102,6 +102,11 @@ pub struct DockerSocket {
     pub read_only: bool,
 }
 
+impl DockerSocket {
+    /// Where Docker's programs look for it.
+    pub const USUAL_TARGET: &str = "/var/run/docker.sock";
+}
+
 /// What a container gets of a volume, or of a folder of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

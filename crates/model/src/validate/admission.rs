@@ -9,13 +9,14 @@ use std::collections::BTreeSet;
 use cluster_input::image_name;
 
 use super::{Invalid, invalid, shown};
-use crate::spec::{ContainerSpec, ServiceSpec};
+use crate::spec::{ContainerSpec, DOCKER_API_LABEL, DOCKER_API_SCOPES, ServiceSpec};
 
 /// Bytes of one argument or variable that Linux hands to a program.
 const STRING_BYTES_MAX: usize = 131_071;
 
 /// Checks a spec that is to replace `before`, or a new one.
 pub fn admission(before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), Invalid> {
+    docker_scope(before, spec)?;
     let before = before.map(|spec| &spec.task.container);
     let container = &spec.task.container;
     if before.is_none_or(|before| before.image != container.image) {
@@ -23,6 +24,17 @@ pub fn admission(before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(),
     }
     places(before, container)?;
     sizes(before, container)
+}
+
+/// Older releases store any value of the label. One that is no scope grants nothing.
+fn docker_scope(before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), Invalid> {
+    let Some(scope) = spec.labels.get(DOCKER_API_LABEL) else { return Ok(()) };
+    let is_stored = before.is_some_and(|before| before.labels.get(DOCKER_API_LABEL) == Some(scope));
+    if is_stored || DOCKER_API_SCOPES.contains(&scope.as_str()) {
+        return Ok(());
+    }
+    let problem = format!("`{}` is no scope; write discover, view or manage", shown(scope));
+    invalid(format!("labels.{DOCKER_API_LABEL}"), problem)
 }
 
 /// Of two things at one place no container can begin. `/data/` is where `/data` is.
@@ -43,11 +55,15 @@ fn taken_twice(container: &ContainerSpec) -> Option<(String, &str)> {
     let files = files.filter(|(_, using)| using.variable.is_empty());
     let files =
         files.map(|(place, using)| (format!("options.files[{place}].target"), &using.target));
+    let socket = container.options.docker_socket.iter();
+    let socket = socket.map(|socket| ("options.docker_socket.target".to_owned(), &socket.target));
     let mut taken = BTreeSet::new();
-    mounts.chain(files).map(|(field, target)| (field, target.as_str())).find(|(_, target)| {
-        let parts = target.split('/').filter(|part| !matches!(*part, "" | "."));
-        !taken.insert(parts.collect::<Vec<_>>())
-    })
+    mounts.chain(files).chain(socket).map(|(field, target)| (field, target.as_str())).find(
+        |(_, target)| {
+            let parts = target.split('/').filter(|part| !matches!(*part, "" | "."));
+            !taken.insert(parts.collect::<Vec<_>>())
+        },
+    )
 }
 
 fn image(name: &str) -> Result<(), Invalid> {
@@ -98,7 +114,8 @@ fn sizes(before: Option<&ContainerSpec>, container: &ContainerSpec) -> Result<()
 #[cfg(test)]
 mod tests {
     use crate::secrets::{FileKind, FileUse};
-    use crate::spec::{Mount, MountKind};
+    use crate::spec::{DockerSocket, Mount, MountKind};
+    use crate::validate::service;
 
     use super::*;
 
@@ -152,6 +169,35 @@ mod tests {
         };
         container.options.files = vec![using("/data/x"), using("/data")];
         assert_eq!(admission(None, &twice).unwrap_err().field, "options.files[1].target");
+    }
+
+    #[test]
+    fn a_docker_socket_needs_a_free_place_for_a_file() {
+        let at = |target: &str| {
+            let mut spec = ServiceSpec { name: "web".into(), ..spec("web:1", 0) };
+            let (container, kind) = (&mut spec.task.container, MountKind::Tmpfs { size_bytes: 0 });
+            container.mounts.push(Mount { kind, target: "/run".into(), read_only: false });
+            container.options.docker_socket =
+                Some(DockerSocket { target: target.into(), read_only: false });
+            service(&spec).and_then(|()| admission(None, &spec)).map_err(|refusal| refusal.field)
+        };
+        assert_eq!(at("/run/docker.sock"), Ok(()));
+        for target in ["", "/", "docker.sock", "/a/../b", "/a\0", "/run/"] {
+            assert_eq!(at(target), Err("options.docker_socket.target".into()), "{target}");
+        }
+    }
+
+    #[test]
+    fn a_new_scope_must_be_known_but_apply_takes_any() {
+        let granted = |scope: &str| {
+            let labels = [(DOCKER_API_LABEL.to_owned(), scope.to_owned())].into();
+            ServiceSpec { name: "web".into(), labels, ..spec("web:1", 0) }
+        };
+        assert_eq!(admission(None, &granted("view")), Ok(()));
+        let unknown = granted("all");
+        assert_eq!(admission(None, &unknown).unwrap_err().field, "labels.cluster.docker-api");
+        assert!(admission(Some(&granted("view")), &unknown).is_err());
+        assert_eq!((service(&unknown), admission(Some(&unknown), &unknown)), (Ok(()), Ok(())));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::{Invalid, LIST_MAX, between, invalid, name, shown, text};
 use crate::network;
 use crate::secrets::{FileKind, FileUse};
 use crate::spec::options::service_with_network;
-use crate::spec::{Attachment, CheckTimes, ContainerOptions, Host, Tmpfs, Ulimit};
+use crate::spec::{Attachment, CheckTimes, ContainerOptions, DockerSocket, Host, Tmpfs, Ulimit};
 
 /// All that Linux has, without `CAP_`.
 pub const CAPABILITIES: [&str; 41] = [
@@ -138,6 +138,9 @@ pub(super) fn options(options: &ContainerOptions) -> Result<(), Invalid> {
     networks(&options.networks)?;
     each("options.hosts", &options.hosts, host)?;
     files(&options.files)?;
+    if let Some(socket) = &options.docker_socket {
+        file_path("options.docker_socket.target", &socket.target, DockerSocket::USUAL_TARGET)?;
+    }
     each("options.groups", &options.groups, |field, value| word(field, value))?;
     if !(-1000..=1000).contains(&options.oom_score_adj) {
         let problem = format!("{} is not -1000 to 1000", options.oom_score_adj);
@@ -159,17 +162,8 @@ fn files(files: &[FileUse]) -> Result<(), Invalid> {
         if !using.variable.is_empty() {
             return variable(&format!("{field}.variable"), using, files);
         }
-        let path = Path::new(&using.target);
-        let is_plain = path.components().all(|part| part != Component::ParentDir);
-        if !path.is_absolute() || path.file_name().is_none() || !is_plain {
-            let problem = format!(
-                "`{}` is not the absolute path of a file; write for example /run/secrets/{}",
-                shown(&using.target),
-                using.name
-            );
-            return invalid(format!("{field}.target"), problem);
-        }
-        text(&format!("{field}.target"), &using.target)?;
+        let example = format!("/run/secrets/{}", using.name);
+        file_path(&format!("{field}.target"), &using.target, &example)?;
         if using.mode > 0o7777 {
             return invalid(format!("{field}.mode"), "is not 0 to 7777; write for example 0400");
         }
@@ -188,6 +182,19 @@ fn files(files: &[FileUse]) -> Result<(), Invalid> {
             false => Ok(()),
         }
     })
+}
+
+fn file_path(field: &str, target: &str, example: &str) -> Result<(), Invalid> {
+    let path = Path::new(target);
+    let is_plain = path.components().all(|part| part != Component::ParentDir);
+    if !path.is_absolute() || path.file_name().is_none() || !is_plain {
+        let problem = format!(
+            "`{}` is not the absolute path of a file; write for example {example}",
+            shown(target)
+        );
+        return invalid(field, problem);
+    }
+    text(field, target)
 }
 
 fn variable(field: &str, using: &FileUse, files: &[FileUse]) -> Result<(), Invalid> {
