@@ -25,6 +25,7 @@ mod reply;
 mod route;
 mod server;
 mod services;
+mod spec;
 mod system;
 mod tasks;
 mod time;

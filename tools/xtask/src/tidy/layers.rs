@@ -36,7 +36,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("cluster-import", &["cluster-client", "cluster-compose"]),
     // Docker's API over ours, for `clusterctl` and for managers.
-    ("cluster-docker", &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire"]),
+    (
+        "cluster-docker",
+        &["cluster-compose", "cluster-input", "cluster-model", "cluster-pb", "cluster-wire"],
+    ),
     // Putting a daemon on a machine: checks of the machine, settings, systemd.
     (
         "cluster-setup",
