@@ -1,11 +1,32 @@
 //! What runs on Docker in, Compose files out.
 //!
-//! *Flow.* [`engine`] speaks to Docker. What it reads becomes one [`Application`] for each stack, Compose project and
-//! single container.
+//! *Flow.* [`engine`] speaks to Docker, and [`Snapshot`] holds what it answered. [`applications`] divides that into
+//! stacks, Compose projects and single services and containers. A [`Draft`] is the Compose tree of one, with remarks on
+//! what the tree cannot say. [`files`] writes it, or finds a project's own files. [`Review`] reads those again, and
+//! makes findings with file and line of all remarks, notices and refusals.
+//!
+//! *Guarantee.* No setting is lost in silence. Fields are taken out of Docker's JSON as they are carried or found to
+//! be a default, and whatever is left and set becomes a finding: so does a field that a later Docker adds.
 //!
 //! What never lives here: calls to a cluster, and printing.
 
 mod application;
+mod disk;
+mod draft;
+mod drift;
 pub mod engine;
+mod fields;
+pub mod files;
+mod group;
+mod neighbours;
+mod review;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+mod tree;
 
 pub use application::{Application, Finding, Holder, Image, Kind, Member, Object, Volume, Weight};
+pub use draft::Draft;
+pub use group::applications;
+pub use review::Review;
+pub use snapshot::{Snapshot, Swarm};

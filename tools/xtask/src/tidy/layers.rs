@@ -34,7 +34,6 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cluster-client",
         &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire", "cluster-identity"],
     ),
-    ("cluster-import", &["cluster-client", "cluster-compose"]),
     // Docker's API over ours, for `clusterctl` and for managers.
     (
         "cluster-docker",

@@ -1,0 +1,148 @@
+//! Single containers and Compose projects.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{container, deployed, docker, finding, import, merged, without_effect};
+use crate::Snapshot;
+
+/// The sample has each field of the API up to 1.51, and some that none has.
+#[test]
+fn each_field_is_carried_or_reported_or_no_setting() {
+    let whole = serde_json::from_str(include_str!("container.json")).unwrap();
+    let known = json!({"Id": "0123456789abcdef", "Name": "/one", "Image": "sha256:aa"});
+    let with = |json| Snapshot { containers: vec![merged(json, known.clone())], ..docker() };
+    let idle = without_effect(&whole, with);
+    let idle: Vec<&str> = idle.iter().map(|path| path.splitn(3, '/').last().unwrap()).collect();
+    let of_clients = [
+        "ArgsEscaped",
+        "AttachStderr",
+        "AttachStdin",
+        "AttachStdout",
+        "OnBuild",
+        "Shell",
+        "StdinOnce",
+    ];
+    // `Mounts` and `NetworkSettings` have what became of most of these.
+    let others = [
+        "Volumes/~1v",
+        "Binds",
+        "ConsoleSize",
+        "ContainerIDFile",
+        "NetworkMode",
+        "VolumeDriver",
+        "VolumesFrom",
+    ];
+    assert_eq!(idle, [of_clients, others].concat());
+}
+
+#[test]
+fn what_the_image_and_docker_say_is_left_out() {
+    let folder = tempfile::tempdir().unwrap();
+    let docker = Snapshot { containers: vec![container("one", json!({}))], ..docker() };
+    let one = import(&docker, "one", folder.path());
+    let file = fs::read_to_string(&one.files[0]).unwrap();
+    let body =
+        "services:\n  one:\n    image: web:1\n    network_mode: bridge\n    container_name: one\n";
+    assert_eq!(file.split_once('\n').unwrap().1, body);
+    assert_eq!(one.findings, []);
+}
+
+#[test]
+fn the_same_program_runs() {
+    for (entrypoint, command, wanted) in [
+        (json!(["/web"]), json!(["other"]), (vec![], vec!["other"])),
+        (json!(["/web"]), Value::Null, (vec!["/web"], vec![])),
+        (json!(["/sh"]), json!(["run"]), (vec!["/sh"], vec!["run"])),
+        (json!([""]), json!(["/sh", "-c"]), (vec!["/sh"], vec!["-c"])),
+    ] {
+        let one = container("one", json!({"Config": {"Entrypoint": entrypoint, "Cmd": command}}));
+        let folder = tempfile::tempdir().unwrap();
+        let one = import(&Snapshot { containers: vec![one], ..docker() }, "one", folder.path());
+        let (_, spec) = deployed(&one, "one");
+        assert_eq!(json!([spec.entrypoint, spec.args]), json!(wanted));
+    }
+}
+
+#[test]
+fn the_image_is_the_one_that_runs_and_an_anonymous_volume_gets_a_name() {
+    let name = "ab".repeat(32);
+    let mounts = json!([{"Type": "volume", "Name": name, "Destination": "/var/data", "RW": true}]);
+    let mut docker =
+        Snapshot { containers: vec![container("one", json!({"Mounts": mounts}))], ..docker() };
+    docker.volumes.push(json!({"Name": name, "Driver": "local", "Mountpoint": "/there"}));
+    docker.images.get_mut("sha256:aa").unwrap()["RepoDigests"] =
+        json!(["other@sha256:11", "web@sha256:22"]);
+    let folder = tempfile::tempdir().unwrap();
+    let one = import(&docker, "one", folder.path());
+    let (_, spec) = deployed(&one, "one");
+    assert_eq!((spec.image.as_str(), one.images[0].is_in_registry), ("web:1@sha256:22", true));
+    assert_eq!([&spec.mounts[0].source, &one.volumes[0].name], ["one_one-var-data"; 2]);
+    assert_eq!(one.volumes[0].holders[0].folder, Path::new("/there"));
+}
+
+fn of_blog(folder: &Path, key: &str, number: u32, more: Value) -> Value {
+    let labels = json!({
+        "com.docker.compose.project": "blog", "com.docker.compose.service": key, "com.docker.compose.oneoff": "False",
+        "com.docker.compose.project.working_dir": folder.join("blog"),
+        "com.docker.compose.project.config_files": "blog/docker-compose.yml",
+    });
+    let own = json!({"Config": {"Labels": labels}, "NetworkSettings": {"Networks": {"blog_default": {}}}});
+    container(&format!("blog-{key}-{number}"), merged(own, more))
+}
+
+fn with_blog(containers: Vec<Value>) -> Snapshot {
+    let network = json!({"Id": "w3", "Name": "blog_default", "Labels": {"com.docker.compose.project": "blog"}});
+    Snapshot { containers, networks: vec![network], ..docker() }
+}
+
+#[test]
+fn a_project_without_files_gets_one_with_its_replicas() {
+    let folder = tempfile::tempdir().unwrap();
+    let stopped = json!({"State": {"Running": false, "Status": "exited", "ExitCode": 137}});
+    let docker = with_blog(vec![
+        of_blog(folder.path(), "web", 1, json!({})),
+        of_blog(folder.path(), "web", 2, json!({"HostConfig": {"NanoCpus": 1_000_000_000}})),
+        of_blog(folder.path(), "old", 1, stopped),
+    ]);
+    let blog = import(&docker, "blog", &folder.path().join("import"));
+    assert_eq!(["web", "old"].map(|key| deployed(&blog, key).0.replicas), [2, 0]);
+    assert_eq!(finding(&blog, "blog-web-2 differs from blog-web-1 in cpus").1, "web:");
+}
+
+#[test]
+fn a_project_keeps_its_files_and_is_compared_with_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("blog/docker-compose.yml");
+    fs::create_dir(file.parent().unwrap()).unwrap();
+    let text = "services:
+      db:
+        image: web:1
+        environment: [MODE=a]
+        profiles: [data]
+      web:
+        image: web:2
+        environment: {DB: blog-db-1, PASSWORD: new}
+        volumes: [/srv:/srv]
+      later:
+        image: web:1\n";
+    fs::write(&file, text).unwrap();
+    let env = json!({"Config": {"Env": ["PATH=/bin", "MODE=a", "DB=blog-db-1", "PASSWORD=old"]}});
+    let docker = with_blog(vec![
+        of_blog(folder.path(), "db", 1, json!({})),
+        of_blog(folder.path(), "web", 1, env),
+        of_blog(folder.path(), "gone", 1, json!({})),
+    ]);
+    let blog = import(&docker, "blog", &folder.path().join("import"));
+    assert_eq!((&blog.files, &blog.profiles), (&vec![file], &vec!["data".to_owned()]));
+    assert!(!blog.folder.exists());
+    let differs =
+        "blog-web-1 differs from the file in environment (PASSWORD), image, volumes (/srv);";
+    assert_eq!(finding(&blog, differs).1, "web:");
+    assert_eq!(finding(&blog, "has no container on Docker").1, "later:");
+    assert_eq!(finding(&blog, "blog-web-1 names blog-db-1").1, "db:");
+    assert!(finding(&blog, "blog-gone-1 is in no file").0.blocks);
+    assert_eq!(blog.findings.len(), 4, "{:#?}", blog.findings);
+}
