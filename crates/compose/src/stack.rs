@@ -246,6 +246,14 @@ pub fn read(root: &Node, around: &Surroundings<'_>) -> Result<Stack, Problem> {
     Ok(stack)
 }
 
+/// The volumes that stand for existing folders beside the file which services write. With these among
+/// [`Surroundings::volumes`], the file is read as it is once those folders were imported, whatever their size.
+pub fn written_folders(root: &Node, around: &Surroundings<'_>) -> BTreeSet<String> {
+    let whole = Part::whole(root);
+    let objects = Objects::new(&whole, around);
+    whole.get("services").map(|services| folders::written(&services, &objects)).unwrap_or_default()
+}
+
 /// `replaced`: keys of services that are left out, and that nothing waits for.
 fn read_without(
     root: &Node,

@@ -42,6 +42,9 @@ pub fn main() -> ExitCode {
     if let Some(code) = hidden_lab_command() {
         return code_of(code);
     }
+    if let Some(code) = commands::import::helper::hidden_main() {
+        return code_of(code);
+    }
     completion::complete_if_asked();
     let args: Vec<OsString> = std::env::args_os().collect();
     let cli = match Cli::parse_words(args) {

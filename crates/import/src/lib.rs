@@ -18,6 +18,7 @@ pub mod engine;
 mod fields;
 pub mod files;
 mod group;
+pub mod moving;
 mod neighbours;
 mod review;
 mod snapshot;

@@ -128,6 +128,25 @@ impl Folders {
     }
 }
 
+/// The volumes of the outermost folders that exist and may be written.
+pub fn written(services: &Part<'_>, objects: &Objects<'_>) -> BTreeSet<String> {
+    let services = services.services().unwrap_or_default();
+    let mounts = services.iter().filter_map(|(_, service)| service.get("volumes")?.items().ok());
+    let folder = |mount: Part<'_>| {
+        let text = |key| mount.get(key)?.text().ok();
+        let path = objects.relative(text("source").filter(|_| text("type") == Some("bind"))?);
+        let is_read = mount.get("read_only").is_some_and(|part| part.switch().unwrap_or(false))
+            || reads_alone(text("target")?);
+        let is_beside = !path.starts_with('/') && Path::new(&objects.path(&path)).is_dir();
+        (is_beside && !is_read).then(|| plain(&path))
+    };
+    let paths: BTreeSet<String> = mounts.flatten().filter_map(folder).collect();
+    let is_outermost = |path: &&String| {
+        paths.iter().all(|other| other == *path || !Path::new(path).starts_with(other))
+    };
+    paths.iter().filter(is_outermost).map(|path| volume_of(path, objects)).collect()
+}
+
 /// The volume of a folder, or of a file by itself.
 pub fn volume_of(path: &str, objects: &Objects<'_>) -> String {
     objects.own_name(&key_of(&plain(path)))

@@ -1,6 +1,16 @@
 //! `import docker [APPLICATION]`
 
+mod back;
+mod checks;
+mod docker;
+mod errands;
+mod files;
+mod go;
+pub mod helper;
+mod images;
+mod moving;
 mod report;
+mod volumes;
 
 use std::path::PathBuf;
 
@@ -37,6 +47,9 @@ pub struct Args {
     #[arg(long, requires = "back")]
     keep_old_data: bool,
 
+    #[command(flatten)]
+    moving: moving::Flags,
+
     /// Folder for the Compose files and the state of moves
     #[arg(long, value_name = "DIR", default_value = "import")]
     dir: PathBuf,
@@ -58,5 +71,8 @@ impl Args {
 
 pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
     let Verb::Docker(args) = verb;
-    report::run(args, invocation).await
+    match &args.application {
+        Some(name) if args.go || args.back => Box::pin(moving::run(name, args, invocation)).await,
+        _ => report::run(args, invocation).await,
+    }
 }

@@ -270,7 +270,7 @@ async fn follow(
     }
 }
 
-fn is_over(task: &pb::Task) -> bool {
+pub fn is_over(task: &pb::Task) -> bool {
     ["complete", "shutdown", "failed", "rejected", "lost"].contains(&task.observed_state.as_str())
 }
 

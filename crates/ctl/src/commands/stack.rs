@@ -8,6 +8,7 @@ mod diff;
 mod files;
 mod fixed;
 mod forecast;
+pub mod importing;
 mod outcome;
 mod present;
 pub mod protection;

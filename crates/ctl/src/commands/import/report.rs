@@ -4,6 +4,7 @@ mod view;
 
 use cluster_client::Error;
 use cluster_compose::Node;
+use cluster_compose::stack::written_folders;
 use cluster_import::engine::Reader;
 use cluster_import::{Application, Draft, Review, Snapshot, Swarm, files};
 
@@ -97,6 +98,8 @@ fn review(
     match load(&mut application) {
         Ok(mut project) => {
             let root = project.loaded.root.clone();
+            // `--go` imports them, however large they are.
+            project.volumes = project.with_surroundings(|around| written_folders(&root, around));
             let unset = std::mem::take(&mut project.loaded.unset);
             let read = |root: &Node| {
                 project.loaded.root = root.clone();

@@ -37,7 +37,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     .await
 }
 
-async fn remove(
+pub(super) async fn remove(
     stack: &str,
     client: &mut Client,
     invocation: &mut Invocation,

@@ -1,0 +1,118 @@
+//! `import docker APPLICATION --back`, and the way back of a move that failed.
+
+use std::time::Instant;
+
+use cluster_client::Error;
+use cluster_import::moving::progress::{Phase, Progress, Stored as _};
+
+use super::moving::{Move, since};
+use super::{docker, errands, files, images, volumes};
+use crate::commands::stack::importing::{self, Present, name_of};
+
+pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Error> {
+    let Some(progress) = progress else {
+        // A move that was killed early may have left them.
+        errands::sweep(it).await?;
+        files::sweep(it).await?;
+        let (name, folder) = (it.name, it.folder.display().to_string());
+        if it.client.all_services(false).await?.iter().any(|it| is_of(it, name)) {
+            let message = format!("{folder} knows of no move of {name}");
+            return Err(Error::refused(message)
+                .hint("run this in the folder where you ran --go, or give the same --dir"));
+        }
+        it.say(format!(
+            "{name} is not in the cluster, and {folder} knows of no move: nothing to do"
+        ));
+        return it.invocation.printer.data(name);
+    };
+    Box::pin(bring(it, progress, it.args.keep_old_data)).await?;
+    it.invocation.printer.data(it.name)
+}
+
+fn is_of(service: &cluster_pb::types::v1::Service, stack: &str) -> bool {
+    crate::commands::stack::stack_of(service) == Some(stack)
+}
+
+pub async fn bring(
+    it: &mut Move<'_>,
+    mut progress: Progress,
+    keeps_old: bool,
+) -> Result<(), Error> {
+    let (name, begun) = (it.name, Instant::now());
+    let done = Box::pin(steps(it, &mut progress, keeps_old)).await;
+    if done.is_err() && progress.phase != Phase::Moved {
+        it.say(format!("{name} is not back on Docker yet; `{}` goes on", it.command("--back")));
+    }
+    done?;
+    // Docker has the application from here on, whether its tasks come up or not.
+    Progress::remove(&it.folder)?;
+    let running = docker::await_running(it, &progress).await;
+    Box::pin(images::unload_helper(it)).await;
+    running?;
+    it.say(format!("{name} runs on Docker again, after {}", since(begun)));
+    Ok(())
+}
+
+async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> Result<(), Error> {
+    let name = it.name;
+    let copies = progress.phase.is_ahead() && !keeps_old && !progress.folders.is_empty();
+    errands::sweep(it).await?;
+    Box::pin(check(it, progress, keeps_old, copies)).await?;
+    if progress.phase.is_ahead() {
+        it.say(format!("step 1 of 3: stopping {name} here"));
+        if progress.phase != Phase::CopyingBack {
+            // It may have got more since.
+            let services = it.client.all_services(false).await?;
+            let own = services.iter().filter(|it| is_of(it, name)).map(|it| name_of(it).to_owned());
+            progress.services.extend(own);
+            progress.services.sort();
+            progress.services.dedup();
+            it.enter(progress, Phase::Leaving)?;
+        }
+        importing::remove(name, &mut it.client, it.invocation).await?;
+        errands::await_end(it, |service| progress.services.iter().any(|own| own == service))
+            .await?;
+    }
+    if copies {
+        it.say("step 2 of 3: copying what was written here into Docker's folders");
+        it.enter(progress, Phase::CopyingBack)?;
+        Box::pin(volumes::copy_back(it, &progress.folders)).await?;
+    }
+    if progress.phase == Phase::Stopping {
+        docker::settle(it, progress).await?;
+    }
+    if progress.phase != Phase::Restoring {
+        volumes::release(it, &progress.folders, copies || !progress.phase.is_ahead()).await?;
+        it.enter(progress, Phase::Restoring)?;
+    }
+    it.say(format!("step 3 of 3: starting {name} on Docker"));
+    docker::restore(it, progress).await
+}
+
+/// All that can be found out while the application still runs here.
+async fn check(
+    it: &mut Move<'_>,
+    progress: &Progress,
+    keeps_old: bool,
+    copies: bool,
+) -> Result<(), Error> {
+    if keeps_old && progress.phase == Phase::CopyingBack {
+        return Err(Error::refused("Docker's folders are partly overwritten already")
+            .hint("leave out --keep-old-data, so that the copy is completed"));
+    }
+    docker::refuse_removed(it, progress).await?;
+    if !copies {
+        return Ok(());
+    }
+    if let Some(member) = docker::running(it, progress).await?.first() {
+        let message = format!("{member} runs on Docker, and its data would be overwritten");
+        return Err(Error::refused(message).hint(
+            "stop it there to get the cluster's data, or keep Docker's with --keep-old-data",
+        ));
+    }
+    docker::refuse_other_writers(it, &progress.members, &progress.folders).await?;
+    let present = Present::read(&mut it.client, false).await?;
+    volumes::refuse_unfit(&present, it.name, &progress.folders)?;
+    Box::pin(images::load_helper(it, &progress.folders)).await?;
+    Box::pin(errands::reach(it, &progress.folders)).await
+}

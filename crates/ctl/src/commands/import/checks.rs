@@ -1,0 +1,314 @@
+//! Looking at both sides, and refusing all that can be refused before anything is made or stopped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use cluster_client::Error;
+use cluster_compose::stack::{self, ExternalKind, Stack};
+use cluster_import::engine::{Host, escaped};
+use cluster_import::moving::additions::additions;
+use cluster_import::moving::data::{self, Folder, NONE, Sides, Wanted};
+use cluster_import::moving::instances::{self, Around, Instance, Worker};
+use cluster_import::moving::progress::{self, failed};
+use cluster_import::moving::{LABEL, helper, items, specs, text};
+use cluster_import::{Application, Finding, Weight};
+use cluster_pb::types::v1 as pb;
+
+use super::moving::Move;
+use super::{docker, files, images, report, volumes};
+use crate::commands::stack::importing::{self, Present};
+
+const ADDITIONS: &str = "additions.yaml";
+const DIGESTS: &str = "digests.yaml";
+
+/// A move that nothing is known to stand against.
+pub struct Plan {
+    pub application: Application,
+    /// With the images that ran.
+    pub stack: Stack,
+    /// What follows `stack deploy`.
+    pub deploy: Vec<String>,
+    pub digests: Option<PathBuf>,
+    /// Images that only Docker has: their names, and their ids there.
+    pub unpublished: BTreeMap<String, String>,
+    pub volumes: Vec<Wanted>,
+    pub present: Present,
+    pub remarks: Vec<String>,
+}
+
+impl Plan {
+    pub fn folders(&self) -> impl Iterator<Item = &Folder> {
+        self.volumes.iter().filter_map(|volume| volume.from.as_ref())
+    }
+}
+
+pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
+    let application = application(it).await?;
+    let mut remarks = findings(it, &application)?;
+    let around = around(it, &application).await?;
+    let instances = instances::instances(&application, &around);
+    refuse_unstoppable(it, &application, &around, &instances)?;
+    let nodes = it.client.all_nodes(false).await?;
+    let workers = workers(it, &nodes);
+    let present = Present::read(&mut it.client, false).await?;
+    if present.of_stack(it.name).next().is_some() {
+        let message = format!("the cluster has a stack `{}` already", it.name);
+        return Err(Error::refused(message).hint(format!(
+            "if an earlier --go made it, give the --dir of that move; else `clusterctl stack rm {}` removes it",
+            it.name
+        )));
+    }
+
+    let mut deploy = words(&application)?;
+    let plain = read(it, &deploy, &present)?;
+    let added = additions(&plain, &instances, &workers)?;
+    remarks.extend(added.lines());
+    let comment = "What Docker did without being told. Give this file to each deploy, or merge it into yours.";
+    deploy.extend(naming(keep(it, ADDITIONS, added.file(comment))?.as_deref()));
+    let origins = images::origins(it, &plain, &application).await?;
+    let comment = "The images that ran on Docker. Only the move uses this file.";
+    let digests = keep(it, DIGESTS, origins.digests.file(comment))?;
+    let mut stack = read(it, &[deploy.clone(), naming(digests.as_deref())].concat(), &present)?;
+
+    let mut choices: BTreeMap<String, String> = it.args.moving.data_from.iter().cloned().collect();
+    let is_volume = |name: &&String| present.has(ExternalKind::Volume, name);
+    let existing = it.args.moving.use_existing.iter().filter(is_volume);
+    choices.extend(existing.map(|name| (name.clone(), NONE.to_owned())));
+    let (instances, workers, choices) = (&instances, &workers, &choices);
+    let sides = Sides { application: &application, instances, stack: &stack, workers, choices };
+    let volumes = data::volumes(&sides)?;
+
+    let externals = stack.externals.clone();
+    stack.externals.retain(|external| !is_brought(&application, &volumes, external));
+    importing::check(&mut stack, &present, &mut it.client).await?;
+    stack.externals = externals;
+    let unpublished = origins.unpublished;
+    let mut plan =
+        Plan { application, stack, deploy, digests, unpublished, volumes, present, remarks };
+    files::refuse_taken(it, &plan).await?;
+    volumes::refuse_taken(it, &plan)?;
+    let folders: Vec<Folder> = plan.folders().cloned().collect();
+    docker::refuse_other_writers(it, &plan.application.members, &folders).await?;
+    refuse_folder_within(it, &folders, around.local().worker(workers))?;
+    plan.remarks.extend(other_architectures(&folders, &nodes));
+    Ok(plan)
+}
+
+/// The plan as it is now, which must need nothing that `earlier` has not brought over.
+pub async fn again(it: &mut Move<'_>, earlier: &Plan) -> Result<Plan, Error> {
+    let now = Box::pin(plan(it)).await?;
+    let specs = |plan: &Plan| -> Vec<serde_json::Value> {
+        let members = plan.application.members.iter();
+        members.map(|member| serde_json::json!([member.id, member.json["Spec"]])).collect()
+    };
+    if now.folders().eq(earlier.folders()) && specs(&now) == specs(earlier) {
+        return Ok(now);
+    }
+    let message = format!("{} has changed on Docker while its data was copied", it.name);
+    Err(Error::refused(message).hint("repeat the command; it keeps what still fits"))
+}
+
+async fn application(it: &Move<'_>) -> Result<Application, Error> {
+    // Before the files are written anew, without ports and replicas.
+    for service in docker::services(it).await? {
+        let namespace = &service["Spec"]["Labels"][stack::LABEL];
+        let is_own = *namespace == it.name || service["Spec"]["Name"] == it.name;
+        if let Some(folder) = specs::stopped_by(&service).filter(|_| is_own) {
+            let message = format!("{} was stopped by a move whose files are in {folder}", it.name);
+            return Err(Error::refused(message).hint("name the folder around that one with --dir"));
+        }
+    }
+    let found = Box::pin(report::applications(&it.docker, it.args)).await?.into_iter().next();
+    let found =
+        found.ok_or_else(|| Error::refused(format!("Docker has no application {}", it.name)))?;
+    match found.name == it.name {
+        true => Ok(found),
+        false => Err(Error::usage(format!("here this application is called {}", found.name))
+            .hint("repeat the command with that name")),
+    }
+}
+
+/// Refuses what the report says cannot move. Returns what the user has to see to.
+fn findings(it: &Move<'_>, application: &Application) -> Result<Vec<String>, Error> {
+    let flags = &it.args.moving;
+    let answered = || flags.data_from.iter().map(|(volume, _)| volume).chain(&flags.use_existing);
+    let is_open = |finding: &&Finding| {
+        let mut words = finding.text.split(|c: char| !c.is_alphanumeric() && !"_.-".contains(c));
+        !words.any(|word| answered().any(|name| name == word.trim_end_matches('.')))
+    };
+    let told = |finding: &Finding| format!("{}:{}: {}", finding.file, finding.line, finding.text);
+    let open = || application.findings.iter().filter(is_open);
+    let causes: Vec<String> = open().filter(|finding| finding.blocks).map(told).collect();
+    if causes.is_empty() {
+        return Ok(open().filter(|finding| finding.weight == Weight::NeedsYou).map(told).collect());
+    }
+    Err(Error { causes, ..Error::refused(format!("{} cannot move as it is", it.name)) })
+}
+
+async fn around(it: &Move<'_>, application: &Application) -> Result<Around, Error> {
+    let mut around = Around { info: it.info.clone(), ..Around::default() };
+    if !application.kind.is_of_swarm() {
+        return Ok(around);
+    }
+    around.nodes = items(&it.docker.get("/nodes").await?).to_vec();
+    for task in application.members.iter().flat_map(instances::telling_tasks) {
+        let (id, image) =
+            (instances::container_of(task), text(&task["Spec"]["ContainerSpec"]["Image"]));
+        if task["NodeID"] == it.info["Swarm"]["NodeID"] {
+            let found = it.docker.find(&format!("/containers/{}/json", escaped(id))).await?;
+            around.containers.extend(found.map(|json| (id.to_owned(), json)));
+        }
+        if !around.images.contains_key(image) {
+            let found = images::inspect(it, image).await?;
+            around.images.extend(found.map(|json| (image.to_owned(), json)));
+        }
+    }
+    Ok(around)
+}
+
+/// What a stop would not end, or would destroy.
+fn refuse_unstoppable(
+    it: &Move<'_>,
+    application: &Application,
+    around: &Around,
+    instances: &[Instance],
+) -> Result<(), Error> {
+    for member in &application.members {
+        let name = &member.name;
+        let living = || member.tasks.iter().filter(|task| specs::lives(task));
+        let is_away = |node: &&serde_json::Value| {
+            node["Status"]["State"] != "ready" && living().any(|task| task["NodeID"] == node["ID"])
+        };
+        let (message, hint) = if member.json["HostConfig"]["AutoRemove"] == true {
+            (
+                format!(
+                    "container {name} was started with --rm, so Docker would remove it when it stops"
+                ),
+                "start it without --rm first".to_owned(),
+            )
+        } else if specs::is_job(&member.json) && living().next().is_some() {
+            (format!("job {name} still runs on Docker"), "wait until it has ended".to_owned())
+        } else if let Some(node) = around.nodes.iter().find(is_away) {
+            let node = text(&node["Description"]["Hostname"]);
+            (
+                format!("service {name} has a task on {node}, which the Swarm cannot reach"),
+                format!("bring {node} back, or remove it with `docker node rm`"),
+            )
+        } else if instances.iter().any(|it| it.member == member.id && !it.is_known) {
+            let image = text(&member.json["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]);
+            (
+                format!(
+                    "this machine lacks the image of service {name}, which says where it keeps data"
+                ),
+                format!("`docker pull {image}`, or `docker load` it here"),
+            )
+        } else {
+            continue;
+        };
+        return Err(Error::refused(message).hint(hint));
+    }
+    if instances.iter().all(|instance| !instance.is_running) && !application.kind.is_of_swarm() {
+        return Err(Error::refused(format!("nothing of {} runs on Docker", it.name)).hint(
+            "start it first; if an earlier --go has stopped it, give the --dir of that move",
+        ));
+    }
+    Ok(())
+}
+
+fn workers(it: &Move<'_>, nodes: &[pb::Node]) -> Vec<Worker> {
+    // A socket may be forwarded from another machine.
+    let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let is_here = matches!(it.docker.host(), Host::Unix(_)) && it.info["Name"] == hostname.trim();
+    let is_own = |address: &str| {
+        address.parse::<IpAddr>().is_ok_and(|address| UdpSocket::bind((address, 0)).is_ok())
+    };
+    let worker = |node: &pb::Node| {
+        let address = node.description.as_ref()?.address.clone();
+        let is_local = is_here && is_own(&address);
+        Some(Worker { name: node.name.clone(), address, is_local })
+    };
+    nodes
+        .iter()
+        .filter(|node| node.role == "worker" && node.state == "ready")
+        .filter_map(worker)
+        .collect()
+}
+
+/// With absolute paths: a later run may begin in another folder.
+fn words(application: &Application) -> Result<Vec<String>, Error> {
+    let mut words = vec![application.name.clone()];
+    let paths = [("-c", &application.files), ("--env-file", &application.env_files)];
+    for (flag, path) in
+        paths.iter().flat_map(|(flag, paths)| paths.iter().map(move |it| (flag, it)))
+    {
+        let whole = std::path::absolute(path).map_err(failed("finding", path))?;
+        words.extend([(*flag).to_owned(), whole.display().to_string()]);
+    }
+    words.extend(application.profiles.iter().map(|profile| format!("--profile={profile}")));
+    Ok(words)
+}
+
+fn naming(file: Option<&Path>) -> Vec<String> {
+    file.into_iter().flat_map(|file| ["-c".to_owned(), file.display().to_string()]).collect()
+}
+
+/// Writes a file of the application's folder, or removes that of an earlier attempt.
+fn keep(it: &Move<'_>, name: &str, text: Option<String>) -> Result<Option<PathBuf>, Error> {
+    let path = it.folder.join(name);
+    match text {
+        Some(text) => progress::write(&path, &text).map(|()| Some(path)),
+        None => progress::remove(&path).map(|()| None),
+    }
+}
+
+/// As the first attempt would read it, and as if the folders beside the files were imported.
+fn read(it: &Move<'_>, words: &[String], present: &Present) -> Result<Stack, Error> {
+    let mut project = importing::project(words)?;
+    project.learn(present, &it.client);
+    for volume in &present.volumes {
+        if volume.spec.as_ref().is_some_and(|spec| spec.labels.contains_key(LABEL)) {
+            project.volumes.remove(&volume.name);
+        }
+    }
+    let root = &project.loaded.root;
+    let folders = project.with_surroundings(|around| stack::written_folders(root, around));
+    project.volumes.extend(folders);
+    project.read()
+}
+
+/// Whether the move makes an object that the files expect.
+fn is_brought(application: &Application, volumes: &[Wanted], external: &stack::External) -> bool {
+    match external.kind {
+        ExternalKind::Volume => volumes.iter().any(|volume| volume.name == external.name),
+        kind => files::objects(application, kind).iter().any(|object| object.name == external.name),
+    }
+}
+
+/// The way back would overwrite the file that says how far it is.
+fn refuse_folder_within(
+    it: &Move<'_>,
+    folders: &[Folder],
+    local: Option<&str>,
+) -> Result<(), Error> {
+    let has_it = |folder: &&Folder| {
+        let path = Path::new(&folder.path).canonicalize();
+        Some(folder.node.as_str()) == local && path.is_ok_and(|path| it.folder.starts_with(path))
+    };
+    folders.iter().find(has_it).map_or(Ok(()), |folder| {
+        let message = format!("{} is within {}, which is copied", it.folder.display(), folder.path);
+        Err(Error::refused(message).hint("choose another folder with --dir"))
+    })
+}
+
+fn other_architectures(folders: &[Folder], nodes: &[pb::Node]) -> Vec<String> {
+    let names: BTreeSet<&str> = folders.iter().map(|folder| folder.node.as_str()).collect();
+    let remark = |node: &pb::Node| {
+        let architecture = &node.description.as_ref()?.arch;
+        let is_other = node.role == "worker" && architecture != helper::architecture();
+        (is_other && names.contains(node.name.as_str())).then(|| {
+            format!("only a clusterctl for {architecture} can copy data back to {}", node.name)
+        })
+    };
+    nodes.iter().filter_map(remark).collect()
+}

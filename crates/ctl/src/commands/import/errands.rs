@@ -1,0 +1,291 @@
+//! Jobs that a move runs in the cluster.
+//!
+//! Their containers wait for somebody to ask for their command. So a job that nobody asks shows that its container can
+//! be made, and runs nothing; and one that is asked ends with this program.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster_client::Error;
+use cluster_compose::stack::StackService;
+use cluster_import::moving::data::Folder;
+use cluster_import::moving::{LABEL, helper};
+use cluster_model::spec::ATTENDED_LABEL;
+use cluster_pb::control::v1::{CreateServiceRequest, ExecStart, RemoveServiceRequest};
+use cluster_pb::types::v1 as pb;
+use cluster_pb::types::v1::mount::Kind;
+use cluster_pb::types::v1::restart_policy::Condition;
+use cluster_pb::types::v1::service_spec::Mode;
+use tokio::io::AsyncReadExt as _;
+
+use super::checks::Plan;
+use super::helper::{MIRROR, WORD};
+use super::moving::{Move, Wait};
+use crate::commands::exec::streams::Streams;
+use crate::commands::run::is_over;
+use crate::commands::stack::importing::name_of;
+
+/// The job of a run that was killed ends after so long, and is removed a moment later.
+const RUN_MAX: Duration = Duration::from_secs(24 * 3600);
+const TTL_MS: u64 = 60_000;
+/// The managers make the tasks of a global job at once, if any node fits.
+const PLACED_WITHIN: Duration = Duration::from_secs(5);
+/// Bytes of what a job says.
+const SAID_MAX: usize = 16 << 10;
+
+/// An application's name as a part of other names, whatever its length and its characters.
+pub fn short(name: &str) -> String {
+    let sum =
+        name.bytes().fold(0, |sum: u32, byte| sum.wrapping_mul(257).wrapping_add(byte.into()));
+    let plain: String = name.chars().filter(char::is_ascii_alphanumeric).take(20).collect();
+    format!("{plain}-{sum:08x}")
+}
+
+fn prefix(it: &Move<'_>) -> String {
+    format!("import-{}-", short(it.name))
+}
+
+/// Removes the jobs, also those of a run that was killed, and waits for their end.
+pub async fn sweep(it: &mut Move<'_>) -> Result<(), Error> {
+    for service in it.client.all_services(false).await? {
+        let labels = service.spec.as_ref().map(|spec| &spec.labels);
+        let is_own = labels.and_then(|labels| labels.get(LABEL)).is_some_and(|of| of == it.name);
+        if is_own && name_of(&service).starts_with("import-") {
+            it.client
+                .remove_service(RemoveServiceRequest { service: service.id, version: None })
+                .await?;
+        }
+    }
+    let prefix = prefix(it);
+    await_end(it, |service| service.starts_with(&prefix)).await
+}
+
+/// Until no task of these services has a container that runs.
+pub async fn await_end(it: &mut Move<'_>, is_meant: impl Fn(&str) -> bool) -> Result<(), Error> {
+    let wait = Wait::at_most(it.patience());
+    loop {
+        let tasks = it.client.all_tasks("", "", false).await?;
+        let runs = |task: &&pb::Task| {
+            is_meant(&task.service_name) && !task.node_id.is_empty() && !is_over(task)
+        };
+        let Some(task) = tasks.iter().find(runs) else { return Ok(()) };
+        wait.more(|| {
+            format!("a task of {} on {} has not ended", task.service_name, task.node_name)
+        })
+        .await?;
+    }
+}
+
+/// Makes each service's container on the nodes that may run it. That pulls its image while the application still runs
+/// on Docker, and finds what would keep it from starting: no node that fits, no login, no such user or folder.
+pub async fn rehearse(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
+    let members =
+        plan.stack.services.iter().filter(|member| member.is_global() || member.spec.replicas > 0);
+    let jobs = members
+        .map(|member| (format!("service {} cannot run here", member.key), rehearsal(member, plan)));
+    let done = start(it, Mode::GlobalJob, jobs.collect()).await;
+    let swept = sweep(it).await;
+    done.and(swept)
+}
+
+fn rehearsal(member: &StackService, plan: &Plan) -> pb::TaskSpec {
+    let task = member.spec.task.clone().unwrap_or_default();
+    let mut container = task.container.unwrap_or_default();
+    let is_used =
+        |folder: &&Folder| container.mounts.iter().any(|mount| mount.source == folder.volume);
+    let home = plan.folders().find(is_used).filter(|_| member.spec.replicas == 1);
+    let constraints =
+        task.constraints.into_iter().chain(home.map(|folder| on(&folder.node))).collect();
+    container.mounts.retain(|mount| mount.kind() == Kind::Bind);
+    let options = container.options.take().unwrap_or_default();
+    let options = pb::ContainerOptions {
+        devices: options.devices,
+        privileged: options.privileged,
+        cap_add: options.cap_add,
+        security_opts: options.security_opts,
+        ..Default::default()
+    };
+    let container = pb::ContainerSpec {
+        image: container.image,
+        entrypoint: container.entrypoint,
+        args: container.args,
+        env: container.env,
+        user: container.user,
+        mounts: container.mounts,
+        options: Some(Box::new(options)),
+        ..Default::default()
+    };
+    pb::TaskSpec { container: Some(container), constraints, ..Default::default() }
+}
+
+fn on(node: &str) -> String {
+    format!("node.hostname=={node}")
+}
+
+/// Refuses if a folder of Docker is gone, or cannot be mounted.
+pub async fn reach(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
+    let job = |folder: &Folder| {
+        (format!("{} cannot be written", folder.place()), copier(it, folder, false))
+    };
+    let jobs = folders.iter().map(job).collect();
+    let done = start(it, Mode::ReplicatedJob, jobs).await;
+    let swept = sweep(it).await;
+    done.and(swept)
+}
+
+/// Makes each folder equal to its volume, which is on the same node.
+pub async fn mirror(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
+    let done = Box::pin(run_copiers(it, folders)).await;
+    let swept = sweep(it).await;
+    done.and(swept)
+}
+
+async fn run_copiers(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
+    let failure =
+        |folder: &Folder| format!("volume {} was not copied to {}", folder.volume, folder.place());
+    let jobs = folders.iter().map(|folder| (failure(folder), copier(it, folder, true))).collect();
+    let services = start(it, Mode::ReplicatedJob, jobs).await?;
+    for (folder, service) in folders.iter().zip(services) {
+        let said = ask(it, service).await.map_err(|error| {
+            let causes = std::iter::once(error.message).chain(error.causes).collect();
+            Error { message: failure(folder), causes, ..error }
+        })?;
+        it.say(format!("volume {} is copied to {}: {said}", folder.volume, folder.place()));
+    }
+    Ok(())
+}
+
+fn copier(it: &Move<'_>, folder: &Folder, with_volume: bool) -> pb::TaskSpec {
+    let mount = |kind: Kind, source: &str, target: &str| pb::Mount {
+        kind: kind.into(),
+        source: source.to_owned(),
+        target: target.to_owned(),
+        ..Default::default()
+    };
+    let volume = pb::Mount {
+        read_only: true,
+        no_copy: true,
+        ..mount(Kind::Volume, &folder.volume, "/from")
+    };
+    let old = mount(Kind::Bind, &folder.path, "/to");
+    let container = pb::ContainerSpec {
+        image: helper::name(it.name),
+        args: [WORD, MIRROR, "/from", "/to"].map(str::to_owned).into(),
+        mounts: std::iter::once(old).chain(with_volume.then_some(volume)).collect(),
+        ..Default::default()
+    };
+    pb::TaskSpec {
+        container: Some(container),
+        constraints: vec![on(&folder.node)],
+        ..Default::default()
+    }
+}
+
+/// Starts jobs, each with what to say if it fails. Returns their ids, once all their containers wait.
+async fn start(
+    it: &mut Move<'_>,
+    mode: Mode,
+    jobs: Vec<(String, pb::TaskSpec)>,
+) -> Result<Vec<String>, Error> {
+    let mut started = Vec::new();
+    for (number, (failure, task)) in jobs.into_iter().enumerate() {
+        let spec = Some(job(it, number, mode, task));
+        match it.client.create_service(CreateServiceRequest { spec, ..Default::default() }).await {
+            Ok(created) => started.push((failure, created.id)),
+            Err(error) => return Err(Error { message: format!("{failure}: {error}"), ..error }),
+        }
+    }
+    for (failure, id) in &started {
+        let waited = await_start(it, id).await;
+        waited.map_err(|error| Error { message: format!("{failure}: {error}"), ..error })?;
+    }
+    Ok(started.into_iter().map(|(_, id)| id).collect())
+}
+
+fn job(it: &Move<'_>, number: usize, mode: Mode, mut task: pb::TaskSpec) -> pb::ServiceSpec {
+    let container = task.container.get_or_insert_default();
+    container.labels.insert(ATTENDED_LABEL.to_owned(), "true".to_owned());
+    container.stop_grace_period_ms = Some(0);
+    task.restart =
+        Some(pb::RestartPolicy { condition: Condition::None.into(), ..Default::default() });
+    task.health = Some(pb::Health { ignore_image: true, ..Default::default() });
+    let policy = pb::JobPolicy {
+        ttl_after_finished_ms: Some(TTL_MS),
+        max_run_duration_ms: Some(RUN_MAX.as_secs() * 1000),
+        ..Default::default()
+    };
+    pb::ServiceSpec {
+        name: format!("{}{number}", prefix(it)),
+        labels: [(LABEL.to_owned(), it.name.to_owned())].into(),
+        mode: mode.into(),
+        replicas: u32::from(mode == Mode::ReplicatedJob),
+        task: Some(task),
+        job: Some(policy),
+        ..Default::default()
+    }
+}
+
+async fn await_start(it: &mut Move<'_>, service: &str) -> Result<(), Error> {
+    let (placed, mut wait, mut last) =
+        (Wait::at_most(PLACED_WITHIN), Wait::at_most(it.patience()), String::new());
+    loop {
+        let tasks = it.client.all_tasks(service, "", false).await?;
+        let told = |task: &pb::Task| {
+            let why = if task.error.is_empty() { &task.message } else { &task.error };
+            format!("its task is {} on {}: {why}", task.observed_state, task.node_name)
+        };
+        if tasks.is_empty() {
+            placed.more(String::new).await.map_err(|_| {
+                Error::refused("no worker meets its constraints").hint(
+                    "it starts on the machine with its data; `clusterctl node update --label-add` gives workers \
+                     the labels of the Swarm's nodes",
+                )
+            })?;
+            continue;
+        }
+        if let Some(task) = tasks.iter().find(|task| is_over(task)) {
+            return Err(Error::refused(told(task)));
+        }
+        let waiting = tasks.iter().filter(|task| task.observed_state != "running");
+        let now = waiting.map(told).collect::<Vec<_>>().join("; ");
+        if now.is_empty() {
+            return Ok(());
+        }
+        // A pull that gets on says so.
+        if now != last {
+            (wait, last) = (Wait::at_most(it.patience()), now);
+        }
+        wait.more(|| last.clone()).await?;
+    }
+}
+
+/// Runs a job's command, and returns what it printed.
+async fn ask(it: &mut Move<'_>, service: String) -> Result<String, Error> {
+    let start = ExecStart { target: service, own_command: true, ..Default::default() };
+    let (requests, responses) = it.client.exec(start).await?;
+    let ((output, mut printed), (errors, mut complaints)) =
+        (tokio::io::duplex(SAID_MAX), tokio::io::duplex(SAID_MAX));
+    let streams = Streams {
+        input: None,
+        output: Box::new(output),
+        errors: Box::new(errors),
+        terminal: false,
+        keys: false,
+        own_signals: true,
+        passed: Arc::default(),
+    };
+    let (mut said, mut complaint) = (String::new(), String::new());
+    let (ended, ..) = tokio::join!(
+        streams.join(requests, responses),
+        printed.read_to_string(&mut said),
+        complaints.read_to_string(&mut complaint)
+    );
+    let ended = it.client.or_refusal(ended).await?;
+    match ended.exit_code {
+        Some(0) => Ok(said.trim().to_owned()),
+        Some(code) if complaint.is_empty() => {
+            Err(Error::refused(format!("the copy ended with code {code}")))
+        }
+        _ => Err(Error::refused(format!("{complaint}{}", ended.reason).trim())),
+    }
+}

@@ -1,0 +1,94 @@
+//! `clusterctl __import …`: what this program does in the containers of a move.
+
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use cluster_client::Error;
+use cluster_import::moving::mirror::mirror;
+use cluster_import::moving::progress::failed;
+
+use crate::output::Printer;
+use crate::text::bytes;
+
+pub const WORD: &str = "__import";
+/// Keeps a container running.
+pub const WAIT: &str = "wait";
+/// `FILE`: prints its length in eight bytes, then its content.
+pub const PRINT: &str = "print";
+/// `FROM TO`
+pub const MIRROR: &str = "mirror";
+/// If the move is killed, its secrets leave this container's memory after so long.
+const WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// The exit code, if the program was started for this.
+pub fn hidden_main() -> Option<i32> {
+    let mut args = std::env::args_os().skip(1);
+    args.next().filter(|first| first == WORD)?;
+    let args: Vec<String> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let mut printer = Printer::for_process();
+    let done = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+        [WAIT] => {
+            std::thread::sleep(WAIT_MAX);
+            Ok(())
+        }
+        [PRINT, file] => print(Path::new(file)).map_err(failed("printing", Path::new(file))),
+        [MIRROR, from, to] => mirror(Path::new(from), Path::new(to)).and_then(|done| {
+            let (size, files, removed) = (bytes(done.bytes), done.files, done.removed);
+            printer.data(&format!("{size} written in {files} files, {removed} removed"))
+        }),
+        _ => Err(Error::usage("only `clusterctl import docker` runs this")),
+    };
+    Some(done.map_or_else(
+        |error| {
+            printer.error(&error);
+            error.exit.code()
+        },
+        |()| 0,
+    ))
+}
+
+fn print(file: &Path) -> io::Result<()> {
+    let content = std::fs::read(file)?;
+    let mut out = io::stdout().lock();
+    out.write_all(&(content.len() as u64).to_be_bytes())?;
+    out.write_all(&content)?;
+    out.flush()
+}
+
+/// The file that [`PRINT`] printed, from the frames of Docker's `exec`. The complaint has nothing of its content.
+pub fn printed(mut frames: &[u8]) -> Result<Vec<u8>, String> {
+    let (mut output, mut errors) = (Vec::new(), Vec::new());
+    while let Some(([stream, _, _, _, length @ ..], rest)) = frames.split_first_chunk::<8>() {
+        let Some((frame, rest)) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)
+        else {
+            break;
+        };
+        if *stream == 1 { &mut output } else { &mut errors }.extend_from_slice(frame);
+        frames = rest;
+    }
+    match output.split_first_chunk::<8>() {
+        Some((length, content)) if u64::from_be_bytes(*length) == content.len() as u64 => {
+            Ok(content.to_vec())
+        }
+        _ => Err(format!("it did not arrive whole {}", String::from_utf8_lossy(&errors))
+            .trim()
+            .to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_file_counts() {
+        let frame = |stream: u8, bytes: &[u8]| {
+            [&[stream, 0, 0, 0, 0, 0, 0, u8::try_from(bytes.len()).unwrap()], bytes].concat()
+        };
+        let whole = [frame(1, &[0; 7]), frame(2, b"warning"), frame(1, b"\x03a\0b")].concat();
+        assert_eq!(printed(&whole).unwrap(), b"a\0b");
+        assert!((0..whole.len()).all(|length| printed(&whole[..length]).is_err()));
+        assert_eq!(printed(&whole[..31]).unwrap_err(), "it did not arrive whole warning");
+    }
+}
