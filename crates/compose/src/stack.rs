@@ -35,6 +35,7 @@ use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;
 
 use self::objects::Objects;
+pub use self::objects::slug;
 use self::part::{Part, unknown};
 pub use self::routes::{Share, excludes, is_web_port, problem as routing_problem};
 pub use self::traefik::rule as traefik_rule;

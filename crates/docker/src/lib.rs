@@ -21,6 +21,7 @@ mod lists;
 mod mirror;
 mod networks;
 mod nodes;
+mod registry;
 mod reply;
 mod route;
 mod server;
@@ -34,3 +35,4 @@ mod volumes;
 
 pub use control::{Control, Streamed};
 pub use server::{Caller, Engine};
+pub use spec::{AS_SENT_LABEL, PREVIOUS_LABEL};

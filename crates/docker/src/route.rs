@@ -37,6 +37,7 @@ const ALL: &[&[Route]] = &[
     crate::images::ROUTES,
     crate::networks::ROUTES,
     crate::nodes::ROUTES,
+    crate::registry::ROUTES,
     crate::services::ROUTES,
     crate::system::ROUTES,
     crate::tasks::ROUTES,

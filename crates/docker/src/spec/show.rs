@@ -2,7 +2,7 @@
 
 mod container;
 
-use cluster_model::spec::options::service_with_network;
+use cluster_model::spec::options::{HOST_NETWORK, NO_NETWORK, service_with_network};
 use cluster_model::spec::rollout::PPM;
 use cluster_model::spec::{Amount, UpdatePolicy};
 use cluster_pb::control::v1::Network;
@@ -12,6 +12,7 @@ use cluster_pb::types::v1::update_policy::{FailureAction, Order};
 
 pub use self::container::image;
 use super::types::*;
+use crate::networks::{HOST_ID, NONE_ID};
 use crate::time::NANOS_PER_MS;
 
 fn nanos(ms: u64) -> u64 {
@@ -162,6 +163,8 @@ fn restart_policy(policy: pb::RestartPolicy) -> Option<RestartPolicy> {
 /// None for the network of another service's container.
 fn attachment(attachment: &pb::NetworkAttachment, networks: &[Network]) -> Option<Attachment> {
     let target = match attachment.network.as_str() {
+        HOST_NETWORK => HOST_ID,
+        NO_NETWORK => NONE_ID,
         name if service_with_network(name).is_some() => return None,
         name => networks.iter().find(|it| it.name == name).map_or(name, |it| it.id.as_str()),
     };

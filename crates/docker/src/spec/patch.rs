@@ -1,0 +1,68 @@
+//! The difference between two JSON values: a merge patch (RFC 7386) in which a list that keeps its length is patched by
+//! the places of its items.
+
+use serde_json::{Map, Value};
+
+pub fn between(from: &Value, to: &Value) -> Value {
+    let changed =
+        |(key, from, to): (String, &Value, &Value)| (from != to).then(|| (key, between(from, to)));
+    match (from, to) {
+        (Value::Object(old), Value::Object(new)) => {
+            let keys = old.keys().chain(new.keys().filter(|key| !old.contains_key(*key)));
+            keys.map(|key| (key.clone(), &from[key], &to[key]))
+                .filter_map(changed)
+                .collect::<Map<_, _>>()
+                .into()
+        }
+        (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
+            let pairs = old.iter().zip(new).enumerate();
+            let pairs = pairs.map(|(place, (from, to))| (place.to_string(), from, to));
+            pairs.filter_map(changed).collect::<Map<_, _>>().into()
+        }
+        _ => to.clone(),
+    }
+}
+
+pub fn apply(target: &mut Value, patch: &Value) {
+    match (target, patch) {
+        (Value::Object(fields), Value::Object(changes)) => {
+            for (key, change) in changes {
+                match change {
+                    Value::Null => drop(fields.remove(key)),
+                    change => apply(fields.entry(key).or_insert(Value::Null), change),
+                }
+            }
+        }
+        (Value::Array(items), Value::Object(changes)) => {
+            for (place, change) in changes {
+                if let Some(item) = place.parse().ok().and_then(|place: usize| items.get_mut(place))
+                {
+                    apply(item, change);
+                }
+            }
+        }
+        (target, patch) => target.clone_from(patch),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_patch_has_only_what_differs_and_leads_from_one_to_the_other() {
+        let from =
+            json!({ "Same": 1, "Gone": {}, "Items": [{ "A": 1 }, { "A": 2 }], "Longer": [1] });
+        let to = json!({ "Same": 1, "New": {}, "Items": [{ "A": 1 }, { "A": 2, "B": 3 }], "Longer": [1, 2] });
+        let patch = between(&from, &to);
+        assert_eq!(
+            patch,
+            json!({ "Gone": null, "New": {}, "Items": { "1": { "B": 3 } }, "Longer": [1, 2] })
+        );
+        let mut patched = from;
+        apply(&mut patched, &patch);
+        assert_eq!(patched, to);
+    }
+}
