@@ -12,6 +12,8 @@ pub enum Scope {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rights {
     pub scope: Scope,
+    /// The caller, if it is a task.
+    pub task_id: Option<String>,
     /// The node on which the caller runs, if it is a task.
     pub node_id: Option<String>,
     /// It sees the containers of that node alone.
@@ -19,7 +21,8 @@ pub struct Rights {
 }
 
 impl Rights {
-    pub const OF_USERS: Self = Self { scope: Scope::Manage, node_id: None, is_local: false };
+    pub const OF_USERS: Self =
+        Self { scope: Scope::Manage, task_id: None, node_id: None, is_local: false };
 
     pub fn sees_containers_of(&self, node_id: &str) -> bool {
         !self.is_local || self.node_id.as_deref() == Some(node_id)

@@ -56,6 +56,16 @@ impl Call {
         self.switch(name).unwrap_or(false)
     }
 
+    /// A parameter such as `since`, in nanoseconds since 1970.
+    pub fn moment_nanos(&self, name: &str) -> Result<Option<u64>, Error> {
+        let read = |text: String| {
+            crate::time::read_nanos(&text).ok_or_else(|| {
+                Error::invalid(format!("invalid {name} '{text}': give seconds since 1970"))
+            })
+        };
+        self.parameter(name).map(read).transpose()
+    }
+
     pub fn header(&self, name: &str) -> Option<&str> {
         self.request.headers().get(name)?.to_str().ok()
     }

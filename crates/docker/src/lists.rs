@@ -1,6 +1,7 @@
-//! What `Watch` does not bring: networks, secrets, configs, volumes, images and managers. Each is read at most twice a second, however
-//! many clients ask.
+//! What `Watch` does not bring: networks, secrets, configs, volumes, images, managers and usage. Each is read at most
+//! twice a second, however many clients ask.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use crate::control::Control;
 use crate::error::Error;
 
 const FRESH_FOR: Duration = Duration::from_millis(500);
+/// Beyond so many services, usage that nobody is waiting for is forgotten.
+const USAGES_MAX: usize = 256;
 
 pub struct Lists {
     control: Arc<dyn Control>,
@@ -23,12 +26,14 @@ pub struct Lists {
     cluster: Kept<pb::GetClusterResponse>,
     volumes: Kept<Vec<pb::Volume>>,
     images: Kept<Vec<pb::NodeImages>>,
+    /// By service.
+    usages: Mutex<HashMap<String, Arc<Kept<pb::GetUsageResponse>>>>,
 }
 
 impl Lists {
     pub fn new(control: Arc<dyn Control>) -> Self {
-        let (networks, secrets, configs, cluster, volumes, images) = Default::default();
-        Self { control, networks, secrets, configs, cluster, volumes, images }
+        let (networks, secrets, configs, cluster, volumes, images, usages) = Default::default();
+        Self { control, networks, secrets, configs, cluster, volumes, images, usages }
     }
 
     pub async fn networks(&self) -> Result<Arc<Vec<pb::Network>>, Error> {
@@ -56,6 +61,18 @@ impl Lists {
     /// With its managers.
     pub async fn cluster(&self) -> Result<Arc<pb::GetClusterResponse>, Error> {
         self.cluster.get(self.control.get_cluster(pb::GetClusterRequest::default())).await
+    }
+
+    /// Of the tasks of a service.
+    pub async fn usage(&self, service_id: &str) -> Result<Arc<pb::GetUsageResponse>, Error> {
+        let mut usages = self.usages.lock().await;
+        if usages.len() >= USAGES_MAX {
+            usages.retain(|_, kept| Arc::strong_count(kept) > 1);
+        }
+        let kept = usages.entry(service_id.to_owned()).or_default().clone();
+        drop(usages);
+        let request = pb::GetUsageRequest { service: service_id.to_owned(), nodes: false };
+        kept.get(self.control.get_usage(request)).await
     }
 
     /// After a write, so that its author reads it; and before one that names these objects.

@@ -1,6 +1,6 @@
 //! Networks: ours as overlay networks, and the four that every Docker engine of a swarm has.
 
-mod spec;
+pub mod spec;
 
 use std::time::Duration;
 

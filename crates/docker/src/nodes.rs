@@ -52,7 +52,7 @@ pub fn own<'a>(machines: &[Machine<'a>], rights: &Rights) -> Option<Machine<'a>>
 }
 
 /// A machine also answers to the id and the name of its manager.
-fn find<'a>(machines: &[Machine<'a>], wanted: &str) -> Result<Machine<'a>, Error> {
+pub fn find<'a>(machines: &[Machine<'a>], wanted: &str) -> Result<Machine<'a>, Error> {
     let candidates = machines.iter().map(|it| (it.id(), it.name(), *it));
     let mut found = crate::find::find("node", wanted, candidates);
     if found.as_ref().is_err_and(|error| error.status == StatusCode::NOT_FOUND) {

@@ -24,6 +24,11 @@ pub fn ok(value: Value) -> Reply {
     with_status(StatusCode::OK, value)
 }
 
+/// For the rare field that clients expect also where it has no value.
+pub fn with_nulls(value: &Value) -> Reply {
+    typed(whole(StatusCode::OK, format!("{value}\n").into()), JSON)
+}
+
 pub fn list(values: impl IntoIterator<Item = Value>) -> Reply {
     ok(values.into_iter().collect())
 }

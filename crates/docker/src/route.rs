@@ -33,8 +33,10 @@ pub(crate) use routes;
 const ALL: &[&[Route]] = &[
     crate::containers::ROUTES,
     crate::events::ROUTES,
+    crate::exec::ROUTES,
     crate::files::ROUTES,
     crate::images::ROUTES,
+    crate::logs::ROUTES,
     crate::networks::ROUTES,
     crate::nodes::ROUTES,
     crate::registry::ROUTES,

@@ -12,8 +12,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::access::Rights;
 use crate::call::Call;
+use crate::containers::Meters;
 use crate::control::Control;
 use crate::error::Error;
+use crate::exec::Execs;
 use crate::lists::Lists;
 use crate::mirror::Mirror;
 use crate::reply::{self, Reply};
@@ -26,6 +28,8 @@ pub struct Engine(Arc<Shared>);
 pub struct Shared {
     pub mirror: Mirror,
     pub lists: Lists,
+    pub execs: Execs,
+    pub meters: Meters,
 }
 
 /// Who is at the other end of a connection.
@@ -38,7 +42,8 @@ pub struct Caller {
 impl Engine {
     /// Nothing is read until a request needs it.
     pub fn new(control: Arc<dyn Control>) -> Self {
-        Self(Arc::new(Shared { mirror: Mirror::new(control.clone()), lists: Lists::new(control) }))
+        let (mirror, lists) = (Mirror::new(control.clone()), Lists::new(control));
+        Self(Arc::new(Shared { mirror, lists, execs: Execs::default(), meters: Meters::default() }))
     }
 
     pub async fn serve(

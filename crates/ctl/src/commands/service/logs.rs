@@ -3,7 +3,6 @@
 //! *On failure* of the manager asked, another goes on after the last line of each task.
 
 mod flags;
-mod printed;
 mod visible;
 
 use std::collections::HashSet;
@@ -13,6 +12,7 @@ use std::time::{Duration, Instant};
 use cluster_client::{Client, Error, Exit};
 use cluster_compose::values::amount::{Tail, tail};
 use cluster_compose::values::moment::{Moment, since};
+use cluster_docker::Printed;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::control::v1::{LogLine, LogsRequest, LogsResponse};
@@ -20,7 +20,6 @@ use cluster_wire::Code;
 use tonic::Streaming;
 
 use self::flags::Lines;
-use self::printed::Printed;
 use self::visible::visible;
 use super::ps;
 use crate::invocation::Invocation;

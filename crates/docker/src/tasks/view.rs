@@ -1,0 +1,132 @@
+//! A task as Docker's API shows it.
+
+use std::collections::HashMap;
+
+use cluster_pb::control::v1::Network;
+use cluster_pb::types::v1::{NetworkAddress, PortSpec, Task};
+use serde_json::{Value, json};
+
+use crate::access::Rights;
+use crate::containers::{Container, protocol};
+use crate::time::moment;
+use crate::{ids, networks, spec};
+
+/// For one answer, in which many tasks share a spec.
+pub struct Views<'a> {
+    networks: &'a [Network],
+    rights: &'a Rights,
+    specs: HashMap<(String, u32), Value>,
+}
+
+impl<'a> Views<'a> {
+    pub fn new(networks: &'a [Network], rights: &'a Rights) -> Self {
+        Self { networks, rights, specs: HashMap::new() }
+    }
+
+    pub fn task(&mut self, container: &Container) -> Value {
+        let task = container.task;
+        let attachments = task.addresses.iter().filter_map(|address| self.attachment(address));
+        let attachments: Vec<Value> = attachments.collect();
+        json!({
+            "ID": ids::task(&task.id),
+            "Version": { "Index": task.version },
+            "CreatedAt": moment(task.created_at_ms),
+            "UpdatedAt": moment(task.observed_at_ms.max(task.created_at_ms)),
+            "Labels": {},
+            "Spec": self.spec(container),
+            "ServiceID": task.service_id,
+            "Slot": container.slot(),
+            "NodeID": Some(&task.node_id).filter(|id| !id.is_empty()),
+            "Status": status(container),
+            "DesiredState": task.desired_state,
+            // Each revision of a job is a run.
+            "JobIteration": container.is_of_job().then(|| json!({ "Index": task.revision })),
+            "NetworksAttachments": attachments,
+        })
+    }
+
+    fn spec(&mut self, container: &Container) -> Value {
+        let task = container.task;
+        let template = || {
+            let mut template = spec::task_template(container.task_spec, self.networks, self.rights);
+            // Of a removed service only the tasks may be known.
+            if container.spec.image.is_empty() {
+                template["ContainerSpec"] = json!({ "Image": task.image });
+            }
+            template
+        };
+        self.specs.entry((task.service_id.clone(), task.revision)).or_insert_with(template).clone()
+    }
+
+    fn attachment(&self, address: &NetworkAddress) -> Option<Value> {
+        let network = self.networks.iter().find(|network| network.id == address.network_id)?;
+        let subnets: Vec<Value> =
+            network.subnets.iter().map(|it| json!({ "Subnet": it })).collect();
+        let driver = json!({ "Name": "overlay" });
+        let ipam = json!({ "Driver": { "Name": "default" }, "Configs": subnets });
+        Some(json!({
+            "Network": {
+                "ID": network.id,
+                "Version": {},
+                "CreatedAt": moment(network.created_at_ms),
+                "UpdatedAt": moment(network.created_at_ms),
+                "Spec": {
+                    "Name": network.name,
+                    "Labels": networks::spec::split(&network.labels).0,
+                    "DriverConfiguration": driver,
+                    "Internal": network.internal.then_some(true),
+                    "IPAMOptions": { "Driver": { "Name": "default" } },
+                    "Scope": "swarm",
+                },
+                "DriverState": driver,
+                "IPAMOptions": ipam,
+            },
+            "Addresses": [spec::cidr(address, self.networks)],
+        }))
+    }
+}
+
+fn status(container: &Container) -> Value {
+    let task = container.task;
+    let (message, error) = texts(task);
+    let state = if task.observed_state == "lost" { "orphaned" } else { &task.observed_state };
+    let ports = container.task_spec.host_ports.iter().filter(|_| container.is_running());
+    let ports: Vec<Value> = ports.map(host_port).collect();
+    let of_container = || json!({ "ContainerID": container.id(), "PID": 0, "ExitCode": task.exit_code.unwrap_or(0) });
+    json!({
+        "Timestamp": moment(task.observed_at_ms.max(task.created_at_ms)),
+        "State": state,
+        "Message": message,
+        "Err": Some(error).filter(|error| !error.is_empty()),
+        "ContainerStatus": container.exists().then(of_container),
+        "PortStatus": { "Ports": (!ports.is_empty()).then_some(ports) },
+    })
+}
+
+/// The message and the error. Docker's clients show only the latter, so it also says why a task finds no node.
+fn texts(task: &Task) -> (&str, &str) {
+    let usual = match task.observed_state.as_str() {
+        "new" => "created",
+        "pending" => "pending task scheduling",
+        "ready" => "prepared",
+        "running" | "failed" => "started",
+        "complete" => "finished",
+        state => state,
+    };
+    match task.message.as_str() {
+        "" => (usual, &task.error),
+        why if task.error.is_empty() && matches!(usual, "created" | "pending task scheduling") => {
+            (usual, why)
+        }
+        message => (message, &task.error),
+    }
+}
+
+fn host_port(port: &PortSpec) -> Value {
+    json!({
+        "Protocol": protocol(port),
+        "TargetPort": port.target,
+        "PublishedPort": port.published,
+        "PublishMode": "host",
+    })
+}
