@@ -1,11 +1,13 @@
 //! Fields and types of `--output json`, and the words that `clusterctl` chooses for values.
 
 use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixListener;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
 use cluster_tests::released;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::commands;
@@ -38,6 +40,7 @@ const COMMANDS: &[(&str, &str, Words)] = &[
     ("events", "", Words::Chosen),
     ("explain", "text", Words::Chosen),
     ("image ls", "", Words::Chosen),
+    ("import docker", "--host DOCKER --dir FOLDER", Words::Found),
     ("lab ls", "", Words::Found),
     ("lab status", "--name LAB", Words::Found),
     ("log-target ls", "", Words::Chosen),
@@ -119,6 +122,8 @@ fn of_command(
     let arguments = arguments
         .replace("SNAPSHOT", &snapshot)
         .replace("LAB", LAB)
+        .replace("DOCKER", &format!("unix://{}", home.folder.path().join(DOCKER).display()))
+        .replace("FOLDER", &home.folder.path().join("import").display().to_string())
         .replace("COMPOSE", &compose.display().to_string());
     let call = format!("{command} --output json {arguments}");
     let mut failed = Vec::new();
@@ -159,7 +164,31 @@ fn home() -> Home {
         let manager = FakeManager::start(&file, Arc::new(answer));
         managers.insert(file.display().to_string(), manager);
     }
+    serve_docker(UnixListener::bind(folder.path().join(DOCKER)).expect("a socket"));
     Home { folder, managers }
+}
+
+const DOCKER: &str = "docker.sock";
+
+/// A Docker with a stopped container, and one that has a setting which no file can say.
+fn serve_docker(listener: UnixListener) {
+    let container = |name: &str, runs: bool| {
+        let host = json!({"UTSMode": "host"});
+        json!({"Name": name, "State": {"Running": runs}, "Config": {"Image": "web:1"}, "HostConfig": host})
+    };
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            let lines = BufReader::new(&socket).lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let body = match head.first().and_then(|line| line.split(' ').nth(1)) {
+                Some("/containers/json?all=1") => json!([{"Id": "a"}, {"Id": "b"}]),
+                Some("/containers/a/json") => container("/a", true),
+                Some("/containers/b/json") => container("/b", false),
+                _ => json!({}),
+            };
+            write!(socket, "HTTP/1.0 200 OK\r\n\r\n{body}").expect("an answer");
+        }
+    });
 }
 
 fn run(source: &Source, home: &TempDir, context: &str, words: &str) -> Output {

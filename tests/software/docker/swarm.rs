@@ -67,15 +67,31 @@ impl<'a> Dockerd<'a> {
         });
         let path = dockerd.file("docker.json");
         fs::write(&path, settings.to_string()).expect("its settings");
-        let path = path.display().to_string();
-        let log = File::create(dockerd.file("docker.log")).expect("its log");
+        dockerd.spawn();
+        dockerd
+    }
+
+    /// Stops it and starts it again, after which a manager with autolock is locked.
+    pub fn restart(&self) {
+        let pid = self.on_machine(&["cat", "/run/docker.pid"]);
+        self.on_machine(&["sh", "-c", &format!("kill {pid}")]);
+        until(&format!("dockerd on {} ends", self.node), PATIENCE, || {
+            let has_ended = self.run(&["test", "-e", "/run/docker.pid"], b"").code != 0;
+            if has_ended { Ok(()) } else { Err(self.log()) }
+        });
+        self.spawn();
+        self.await_answer();
+    }
+
+    fn spawn(&self) {
+        let path = self.file("docker.json").display().to_string();
+        let log = File::create(self.file("docker.log")).expect("its log");
         let line = ["setsid", "--fork", "/usr/sbin/dockerd", "--config-file", &path];
-        let mut command = lab.command(node, &line).expect("the machine is on");
+        let mut command = self.cluster.lab().command(&self.node, &line).expect("the machine is on");
         // Else a Swarm asks the registry before each task.
         command.env("DOCKER_SERVICE_PREFER_OFFLINE_IMAGE", "1");
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("its log")).stderr(log);
-        assert!(command.status().expect("setsid starts").success(), "{}", dockerd.log());
-        dockerd
+        assert!(command.status().expect("setsid starts").success(), "{}", self.log());
     }
 
     fn await_answer(&self) {

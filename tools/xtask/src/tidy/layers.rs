@@ -34,6 +34,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cluster-client",
         &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire", "cluster-identity"],
     ),
+    ("cluster-import", &["cluster-client", "cluster-compose", "cluster-input", "cluster-pb"]),
     // Docker's API over ours, for `clusterctl` and for managers.
     (
         "cluster-docker",
