@@ -50,8 +50,7 @@ impl Review<'_> {
         remarks.extend(self.remark_on_origin());
         let mut of_files: Vec<Finding> =
             refusals.iter().map(|it| of_reader(application, Weight::NeedsYou, it)).collect();
-        let unset = self.unset.iter().map(|it| format!("{}: {}", it.place, it.effect()));
-        of_files.extend(unset.map(|it| of_reader(application, Weight::Difference, &it)));
+        let mut has_drifted = false;
         if let Some(stack) = &stack {
             let missing = stack.missing.iter().map(|it| (Weight::NeedsYou, it.to_string()));
             let notices = stack.notices.iter().map(|it| match it.at.as_str() {
@@ -65,9 +64,15 @@ impl Review<'_> {
             if is_project && let Some((running, tree)) = self.running(&mut read) {
                 let (running, files) =
                     (Side { root: &tree, stack: &running }, Side { root, stack });
-                remarks.extend(drift::remarks(application, self.docker, running, files));
+                let drift = drift::remarks(application, self.docker, running, files);
+                has_drifted = drift.iter().any(|it| it.text.contains(drift::DIFFERS));
+                remarks.extend(drift);
             }
         }
+        // Compose may have had them from a shell, and an empty password or path must not move in.
+        let weight = if has_drifted { Weight::NeedsYou } else { Weight::Difference };
+        let unset = self.unset.iter().map(|it| format!("{}: {}", it.place, it.effect()));
+        of_files.extend(unset.map(|it| of_reader(application, weight, &it)));
         remarks.extend(neighbours::remarks(application, self.all, self.docker, root));
         let mut findings: Vec<Finding> =
             remarks.iter().map(|it| of_remark(application, root, it)).collect();

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::Path;
 
 use cluster_compose::stack::{self, Stack, Surroundings};
-use cluster_compose::{Node, Outside, Source, emit, load};
+use cluster_compose::{Loaded, Node, Outside, Source, emit, load};
 use cluster_pb::types::v1 as pb;
 use serde_json::{Value, json};
 
@@ -74,13 +74,13 @@ fn container(name: &str, more: Value) -> Value {
     merged(plain, more)
 }
 
-fn tree_of(files: &[impl AsRef<Path>]) -> Node {
+fn tree_of(files: &[impl AsRef<Path>]) -> Loaded {
     let source = |path: &Path| Source {
         name: path.display().to_string(),
         text: fs::read_to_string(path).unwrap(),
     };
     let sources: Vec<Source> = files.iter().map(|path| source(path.as_ref())).collect();
-    load(&sources, &Outside { variables: &|_| None, read: &|_| Err(String::new()) }).unwrap().root
+    load(&sources, &Outside { variables: &|_| None, read: &|_| Err(String::new()) }).unwrap()
 }
 
 fn read(application: &Application, root: &Node) -> Result<Stack, String> {
@@ -104,17 +104,17 @@ fn import(docker: &Snapshot, name: &str, folder: &Path) -> Application {
     let mut application = all.iter().find(|it| it.name == name).unwrap().clone();
     let draft = Draft::of(&mut application, docker);
     let origin = crate::files::provide(&mut application, &draft.root).unwrap();
-    let root = tree_of(&application.files);
+    let Loaded { root, unset } = tree_of(&application.files);
     Review::choose_profiles(&mut application, &root);
     let named = application.clone();
-    let review = Review { docker, all: &all, draft: &draft, origin: &origin, unset: &[] };
+    let review = Review { docker, all: &all, draft: &draft, origin: &origin, unset: &unset };
     review.judge(&mut application, &root, |root| read(&named, root));
     application
 }
 
 /// What `stack deploy` would send for a service.
 fn deployed(application: &Application, key: &str) -> (pb::ServiceSpec, pb::ContainerSpec) {
-    let stack = read(application, &tree_of(&application.files)).unwrap();
+    let stack = read(application, &tree_of(&application.files).root).unwrap();
     let spec = stack.services.into_iter().find(|it| it.key == key).unwrap().spec;
     (spec.clone(), spec.task.unwrap().container.unwrap())
 }

@@ -17,13 +17,15 @@ pub fn decide(
         let serves =
             is_awaited || part.get("healthcheck").is_some() || !member.spec.ports.is_empty();
         let is_job = member.is_job();
+        // It waits to be scaled up, as those of swarm-cronjob do; a job has to run at least once.
+        let is_idle = member.spec.replicas == 0 && !member.is_global();
         let restart = member.spec.task.get_or_insert_default().restart.get_or_insert_default();
         match restart.condition() {
             Condition::OnFailure => {}
             // Jobs do not start again after they have done their work.
             _ if is_job => restart.condition = Condition::None.into(),
             // A service that is never restarted is a job, unless it serves others, as a database for tests does.
-            Condition::None if !serves => deploy::end(&mut member.spec),
+            Condition::None if !serves && !is_idle => deploy::end(&mut member.spec),
             // The file was written for one machine, where a successful exit is final. Swarm would restart it for ever.
             Condition::Unspecified if part.get("deploy").is_none() => {
                 restart.condition = Condition::OnFailure.into();

@@ -131,6 +131,9 @@ fn program(config: &mut Fields, image: &Value, service: &mut Block) {
     for field in ["WorkingDir", "User", "StopSignal", "Healthcheck"] {
         config.skip_default(field, image[field].clone());
     }
+    if text(&image["WorkingDir"]).is_empty() {
+        config.skip_default("WorkingDir", "/");
+    }
     // -1, for ever, has no form in a file, and is reported.
     let timeout = config.peek("StopTimeout").as_u64().and_then(|_| config.number("StopTimeout"));
     service

@@ -85,7 +85,7 @@ fn program(writer: &mut Writer<'_>, container: &mut Fields, service: &mut Block)
     };
     for path in keys(&image["Config"]["Volumes"]).filter(|path| !is_mounted(path)) {
         let text = format!(
-            "what the image keeps in {path} ends with each task on Docker, and with the move"
+            "has a volume without a name at {path}; `--go` moves its data only if the task runs on this machine"
         );
         writer.remark(Weight::Note, &["image"], text);
     }

@@ -16,8 +16,8 @@ const NAME_MAX: usize = 63;
 /// The key of the volume that a mount uses; empty if each task gets a new one.
 pub fn key(writer: &mut Writer<'_>, name: &str, target: &str, mount: &mut Fields) -> String {
     if name.is_empty() {
-        let text = "has no name: its data ends with each task on Docker, and is not moved";
-        writer.remark(Weight::Difference, &["volumes", target], text);
+        let text = "has no name; `--go` moves its data only if the task runs on this machine";
+        writer.remark(Weight::Note, &["volumes", target], text);
         return String::new();
     }
     let wanted = match is_anonymous(name) {

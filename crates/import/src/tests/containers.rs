@@ -124,7 +124,7 @@ fn a_project_keeps_its_files_and_is_compared_with_them() {
         profiles: [data]
       web:
         image: web:2
-        environment: {DB: blog-db-1, PASSWORD: new}
+        environment: {DB: blog-db-1, PASSWORD: $OF_A_SHELL}
         volumes: [/srv:/srv]
       later:
         image: web:1\n";
@@ -144,5 +144,6 @@ fn a_project_keeps_its_files_and_is_compared_with_them() {
     assert_eq!(finding(&blog, "has no container on Docker").1, "later:");
     assert_eq!(finding(&blog, "blog-web-1 names blog-db-1").1, "db:");
     assert!(finding(&blog, "blog-gone-1 is in no file").0.blocks);
-    assert_eq!(blog.findings.len(), 4, "{:#?}", blog.findings);
+    assert!(finding(&blog, "OF_A_SHELL is not set").0.blocks);
+    assert_eq!(blog.findings.len(), 5, "{:#?}", blog.findings);
 }
