@@ -1,4 +1,12 @@
-//! What a caller may do.
+//! What a caller may do. Users may do all; a task may do what its service was granted.
+
+mod visit;
+
+use cluster_model::spec::DOCKER_API_SCOPES;
+use http::StatusCode;
+
+pub use self::visit::{Grants, TaskSocket, Visit};
+use crate::error::Error;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
@@ -7,6 +15,55 @@ pub enum Scope {
     /// All that changes nothing: also logs, figures and configs.
     View,
     Manage,
+}
+
+impl Scope {
+    /// From the service's label; a value that is not known grants nothing.
+    pub fn granted(label: Option<&str>) -> Self {
+        let named = [Self::View, Self::Manage].into_iter().find(|it| Some(it.name()) == label);
+        named.unwrap_or(Self::Discover)
+    }
+
+    fn name(self) -> &'static str {
+        DOCKER_API_SCOPES[self as usize]
+    }
+}
+
+/// What the cluster says of a task and its socket at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Grant {
+    /// The name of the service that holds it.
+    pub service: String,
+    pub granted: Scope,
+    pub read_only: bool,
+    pub task_id: String,
+    pub node_id: String,
+    /// Its service has a task on each node, and these add up what they find.
+    pub is_global: bool,
+}
+
+impl Grant {
+    pub fn scope(&self) -> Scope {
+        self.granted.min(if self.read_only { Scope::View } else { Scope::Manage })
+    }
+
+    fn admit(self, needs: Scope) -> Result<Rights, Error> {
+        let scope = self.scope();
+        let Self { service, read_only, task_id, node_id, is_global, .. } = self;
+        if scope >= needs {
+            let (task_id, node_id) = (Some(task_id), Some(node_id));
+            return Ok(Rights { scope, task_id, node_id, is_local: is_global });
+        }
+        let (has, needs_name) = (scope.name(), needs.name());
+        let mut message = format!(
+            "this needs the scope {needs_name}, and the socket of service {service} has {has}. Use \
+             clusterctl service update --docker-api {needs_name} {service}"
+        );
+        if read_only && needs == Scope::Manage {
+            message.push_str(", and remove :ro from the socket's mount in the Compose file");
+        }
+        Err(Error::new(StatusCode::FORBIDDEN, message))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,3 +93,6 @@ impl Rights {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -37,6 +37,7 @@ mod time;
 mod unsupported;
 mod volumes;
 
+pub use access::{Grant, Grants, Scope, TaskSocket, Visit};
 pub use control::{Control, Streamed};
 pub use logs::Printed;
 pub use server::{Caller, Engine};

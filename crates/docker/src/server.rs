@@ -2,15 +2,16 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::{HeaderValue, Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::access::Rights;
+use crate::access::{Rights, Visit};
 use crate::call::Call;
 use crate::containers::Meters;
 use crate::control::Control;
@@ -19,7 +20,16 @@ use crate::exec::Execs;
 use crate::lists::Lists;
 use crate::mirror::Mirror;
 use crate::reply::{self, Reply};
-use crate::route;
+use crate::route::{self, Route};
+
+/// Until the head of a task's next request is complete. More than the period of programs that poll.
+const TASK_IDLE_MAX: Duration = Duration::from_secs(120);
+/// Also bounds the head of a request.
+const TASK_BUFFER_BYTES: usize = 64 << 10;
+
+pub trait Connection: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Connection for T {}
 
 /// One for a process: all connections share its copy of the cluster.
 #[derive(Clone)]
@@ -46,19 +56,34 @@ impl Engine {
         Self(Arc::new(Shared { mirror, lists, execs: Execs::default(), meters: Meters::default() }))
     }
 
-    pub async fn serve(
+    /// For a user, who may do all.
+    pub async fn serve(&self, connection: impl Connection, caller: Caller) {
+        self.answer_all(http1::Builder::new(), connection, caller, None).await;
+    }
+
+    /// For a task. Close the connection when [`Visit::withdrawn`] says so, and when the task has hung up: the end of its
+    /// input ends no answer.
+    pub async fn serve_task(&self, connection: impl Connection, caller: Caller, visit: Arc<Visit>) {
+        let mut http = http1::Builder::new();
+        http.half_close(true).max_buf_size(TASK_BUFFER_BYTES);
+        http.timer(TokioTimer::new()).header_read_timeout(TASK_IDLE_MAX);
+        self.answer_all(http, connection, caller, Some(visit)).await;
+    }
+
+    async fn answer_all(
         &self,
-        connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        mut http: http1::Builder,
+        connection: impl Connection,
         caller: Caller,
+        visit: Option<Arc<Visit>>,
     ) {
         let engine = self.0.clone();
         let service = service_fn(move |request| {
-            let answer = answer(engine.clone(), caller.clone(), request);
+            let answer = answer(engine.clone(), caller.clone(), visit.clone(), request);
             async {
                 Ok::<_, Infallible>(signed(answer.await.unwrap_or_else(|it| reply::refusal(&it))))
             }
         });
-        let mut http = http1::Builder::new();
         // Scripts search the headers for `Api-Version`.
         http.title_case_headers(true);
         // Only the client could use the news that its connection broke.
@@ -68,14 +93,26 @@ impl Engine {
 
 async fn answer(
     engine: Arc<Shared>,
-    caller: Caller,
+    Caller { control }: Caller,
+    visit: Option<Arc<Visit>>,
     request: Request<Incoming>,
 ) -> Result<Reply, Error> {
     let (version, path) = route::version(request.uri().path())?;
     let (route, name) = route::find(route::all(), request.method(), path)
         .ok_or_else(|| Error::new(StatusCode::NOT_FOUND, "page not found"))?;
-    let rights = Rights::OF_USERS;
-    (route.handler)(Call { engine, control: caller.control, rights, version, name, request }).await
+    let call = Call { engine, control, rights: Rights::OF_USERS, version, name, request };
+    let Some(visit) = visit else { return (route.handler)(call).await };
+    let (rights, pass) = visit.admit(route.needs, is_stream(route, &call)).await?;
+    Ok(visit.accompany((route.handler)(Call { rights, ..call }).await?, pass))
+}
+
+/// Whether the answer may last for as long as the client likes.
+fn is_stream(route: &Route, call: &Call) -> bool {
+    match route.path.rsplit('/').next() {
+        Some("events" | "logs" | "start") => true,
+        Some("stats") => call.switch("stream").unwrap_or(true),
+        _ => false,
+    }
 }
 
 /// Clients take the version from any answer to their first request, also from a refusal.
