@@ -89,7 +89,7 @@ pub fn run(
     let door = |waiting, runtime: Option<Handle>, stop: &CancellationToken| {
         let (queue, connections) = mpsc::channel(waiting);
         // Boxed: unoptimised, three of them in one future are too much for a stack.
-        let serving = Box::pin(serve(&context, &access, connections, stop.clone()));
+        let serving = Box::pin(serve(&context, host, &access, connections, stop.clone()));
         let serving = on(runtime.clone(), serving);
         (Door { queue, runtime }, serving)
     };
@@ -234,6 +234,7 @@ impl Usher {
 
 fn serve(
     context: &Context,
+    host: &Host,
     access: &AccessLayer,
     connections: mpsc::Receiver<TlsConn>,
     stop: CancellationToken,
@@ -241,8 +242,9 @@ fn serve(
     let incoming = ReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
     let control = ControlServer::new(ControlService { context: context.clone() })
         .max_decoding_message_size(REQUEST_BYTES_MAX);
-    let dispatcher = DispatcherServer::new(DispatcherService::new(context.clone()))
-        .max_decoding_message_size(REQUEST_BYTES_MAX);
+    let dispatcher =
+        DispatcherServer::new(DispatcherService::new(context.clone(), host.users.clone()))
+            .max_decoding_message_size(REQUEST_BYTES_MAX);
     let server = Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_PERIOD))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))

@@ -6,7 +6,7 @@
 //! [`ingress`]. The machine's runtime, images, network and balancers come in through [`node::Parts`].
 //!
 //! Modules depend on each other in one direction: [`node`] is at the bottom; then [`assignments`], [`images`],
-//! [`volumes`], [`secrets`], [`probe`], [`task`], [`measure`] and [`managers`]; [`worker`] and [`cli`] put them together.
+//! [`volumes`], [`secrets`], `docker_socket`, [`probe`], [`task`], [`measure`] and [`managers`]; [`worker`] and [`cli`] put them together.
 //!
 //! What never lives here: placement, restart policy, and anything that outlives a container on
 //! purpose; containers themselves outlive this process.
@@ -15,6 +15,7 @@ pub mod assignments;
 pub mod cli;
 mod companion;
 pub mod contact;
+mod docker_socket;
 pub mod endpoints;
 mod exec;
 pub mod forwarding;

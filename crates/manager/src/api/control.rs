@@ -3,6 +3,7 @@
 
 mod alerts;
 pub(crate) mod cluster;
+pub(super) mod docker;
 mod exec;
 mod explain;
 mod forecast;

@@ -7,10 +7,12 @@ use cluster_pb::control::v1::ExecRequest;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_server::Dispatcher;
 use futures::{Stream, StreamExt as _};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::control::docker::{self, DockerSockets};
 use super::control::hooks::call::{self, RecentCalls};
 use crate::access::node_of;
 use crate::context::Context;
@@ -19,11 +21,14 @@ use crate::dispatch::{archives, session};
 pub struct DispatcherService {
     context: Context,
     hook_calls: RecentCalls,
+    docker: DockerSockets,
 }
 
 impl DispatcherService {
-    pub fn new(context: Context) -> Self {
-        Self { context, hook_calls: RecentCalls::default() }
+    /// `users`: the threads on which users are served, if they have their own.
+    pub fn new(context: Context, users: Option<Handle>) -> Self {
+        let docker = DockerSockets::new(&context, users);
+        Self { context, hook_calls: RecentCalls::default(), docker }
     }
 }
 
@@ -32,15 +37,7 @@ impl Dispatcher for DispatcherService {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<pb::ManagerMessage, Status>> + Send>>;
     type FetchArchiveStream = archives::Parts;
     type ServeExecStream = Pin<Box<dyn Stream<Item = Result<ExecRequest, Status>> + Send>>;
-    type ServeDockerStream =
-        Pin<Box<dyn Stream<Item = Result<pb::ServeDockerResponse, Status>> + Send>>;
-
-    async fn serve_docker(
-        &self,
-        _: Request<Streaming<pb::ServeDockerRequest>>,
-    ) -> Result<Response<Self::ServeDockerStream>, Status> {
-        Err(Status::unimplemented("no worker gives tasks Docker sockets yet"))
-    }
+    type ServeDockerStream = docker::Responses;
 
     async fn session(
         &self,
@@ -88,5 +85,13 @@ impl Dispatcher for DispatcherService {
         let node = node_of(&request)?;
         let requests = self.context.dispatch.execs.served(node, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(requests).map(Ok))))
+    }
+
+    async fn serve_docker(
+        &self,
+        request: Request<Streaming<pb::ServeDockerRequest>>,
+    ) -> Result<Response<Self::ServeDockerStream>, Status> {
+        let node = node_of(&request)?;
+        Ok(Response::new(self.docker.serve(node, request.into_inner()).await?))
     }
 }

@@ -21,7 +21,7 @@ use cluster_raft::RaftNode;
 use cluster_wire::error::code_of;
 use cluster_wire::{Code, Failure};
 use futures::stream::{BoxStream, FuturesUnordered};
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -209,7 +209,7 @@ pub async fn first(
 /// Passes everything on in both directions, until the program has ended or one side has left. Returns how the
 /// program ended, if the worker reported that.
 pub async fn relay(
-    user: Streaming<control::ExecRequest>,
+    user: impl Stream<Item = Result<control::ExecRequest, Status>> + Unpin,
     mut line: ProgramLine,
     out: mpsc::Sender<Result<control::ExecResponse, Status>>,
 ) -> Option<control::ExecEnded> {
@@ -237,11 +237,11 @@ pub async fn relay(
 
 /// Ends when the user has left.
 async fn inward(
-    mut user: Streaming<control::ExecRequest>,
+    mut user: impl Stream<Item = Result<control::ExecRequest, Status>> + Unpin,
     requests: &mpsc::Sender<control::ExecRequest>,
 ) {
     loop {
-        match user.message().await {
+        match user.next().await.transpose() {
             // A worker that has left is noticed on the other way.
             Ok(Some(message)) => drop(requests.send(message).await),
             // Nothing more comes, but the user may still listen.

@@ -42,6 +42,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::assignments::Table;
+use crate::docker_socket::Manager;
 use crate::endpoints::Following;
 use crate::images::KeptByServices;
 use crate::managers::Managers;
@@ -205,6 +206,8 @@ impl Agent {
         tracing::info!(address, attempts = *failures, "session open");
         *failures = 0;
         self.following.ingress.manager.send_replace(Some(channel.clone()));
+        let manager = Manager { address: address.to_owned(), tls: tls.clone() };
+        self.shared.manager.send_replace(Some(manager));
         let scope = self.scope.child("session");
         let turn = scope.child("images");
         let handlers = Handlers {

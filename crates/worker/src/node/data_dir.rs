@@ -121,6 +121,11 @@ impl DataDir {
         self.memory.join("files")
     }
 
+    /// Holds the Docker socket of a task whose container has not ended.
+    pub fn docker_sockets(&self, task: TaskId) -> PathBuf {
+        self.memory.join("docker").join(task.to_string())
+    }
+
     /// Is there when the task's container was stopped because the machine shut down.
     pub fn halted(&self, task: &str) -> PathBuf {
         self.tasks().join(task).join("halted")

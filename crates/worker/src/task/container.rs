@@ -13,6 +13,7 @@ use cluster_network::names::hostname;
 use cluster_runtime::{ContainerId, ContainerSpec, ImageRoot, Limits, Mount};
 
 use crate::assignments::Assignment;
+use crate::docker_socket;
 use crate::node::durable::{self, at};
 use crate::node::{Attached, Node};
 use crate::probe::check::SHELL_LABEL;
@@ -118,6 +119,11 @@ pub fn build(
     // Last: they may be inside of what the user mounts.
     let given = secrets::mounts::write(secrets, &node.data, assignment)?;
     spec.mounts.extend(given.mounts);
+    if let Some(socket) = &wanted.options.docker_socket {
+        // Managers enforce `read_only`. Entrypoints change the socket's owner or mode, and give up if they cannot.
+        let source = docker_socket::path(node, assignment.task);
+        spec.mounts.push(Mount::Bind { source, target: (&socket.target).into(), ro: false });
+    }
     spec.options.secret_env = given.variables;
     spec.hostname = Some(hostname);
     Ok(spec)

@@ -7,6 +7,7 @@ use tokio::sync::{Semaphore, watch};
 use super::roster::Roster;
 use super::shared_networks::SharedNetworks;
 use crate::contact::{Contact, SessionState};
+use crate::docker_socket::Manager;
 use crate::forwarding::Forwarding;
 use crate::logs::Logs;
 use crate::node::Node;
@@ -18,9 +19,10 @@ use crate::volumes::Volumes;
 /// Tasks that are being set up or started at once: enough to keep the cores busy.
 const STARTING_MAX: usize = 6;
 
-/// The session fills the first six and empties the outbox, and measuring reads the roster; the rest is the supervisors' own.
+/// The session fills the first seven and empties the outbox, and measuring reads the roster; the rest is the supervisors' own.
 pub struct Supervision {
     pub session: watch::Sender<SessionState>,
+    pub(crate) manager: watch::Sender<Option<Manager>>,
     pub contact: Contact,
     pub secrets: Arc<Secrets>,
     pub volumes: Arc<Volumes>,
@@ -39,6 +41,7 @@ impl Supervision {
         let secrets = Arc::new(Secrets::default());
         Self {
             session: watch::Sender::default(),
+            manager: watch::Sender::default(),
             contact: Contact::load(node.data.contact()),
             checker: Arc::new(Checker::new(node.clone(), secrets.clone())),
             secrets,

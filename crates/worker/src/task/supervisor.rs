@@ -7,6 +7,7 @@
 //! asked a few times first. A runtime that does not answer is asked again with back-off, since
 //! only it knows what became of the container.
 
+mod docker_socket;
 mod ending;
 mod listening;
 mod looking;
@@ -27,6 +28,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::assignments::Assignment;
+use crate::docker_socket::Listening;
 use crate::node::{Attached, Node, container_id};
 use crate::probe::{Probing, Standing};
 use crate::report::Urgency;
@@ -83,6 +85,7 @@ pub struct Supervisor {
     labels: BTreeMap<String, String>,
     /// Data that the container has.
     claims: Vec<Claim>,
+    docker_socket: Option<Listening>,
     /// It was made a second time, so that its volumes could grow before.
     is_remade: bool,
     /// While the container runs, if it has probes.
@@ -141,6 +144,7 @@ impl Supervisor {
             reported: Observed::Assigned,
             labels: BTreeMap::new(),
             claims: Vec::new(),
+            docker_socket: None,
             is_remade: false,
             probing: None,
             is_healthy: None,
@@ -206,6 +210,9 @@ impl Supervisor {
             self.reported = ended.state;
             self.shared.outbox.put(ended, Urgency::Now);
             return;
+        }
+        if matches!(self.facts.container, Container::Created | Container::Running) {
+            self.renew_docker_socket().await;
         }
         match self.facts.container {
             Container::Running => {

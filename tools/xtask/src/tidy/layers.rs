@@ -70,6 +70,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-restic",
             "cluster-scrape",
             "cluster-input",
+            "cluster-docker",
         ],
     ),
     (

@@ -9,12 +9,14 @@
 use std::time::Duration;
 
 use cluster_daemon::OnError;
-use cluster_identity::Peer;
+use cluster_identity::{Peer, Role};
 use cluster_model::event::{Event, Happened, Kind};
 use cluster_model::{Observed, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::copy_files::Action;
 use cluster_wire::{Code, Failure};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -33,7 +35,17 @@ pub async fn run(
     caller: Peer,
     mut user: Streaming<pb::ExecRequest>,
 ) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, Failure> {
-    let start = exec::first(&mut user).await?;
+    let first = exec::first(&mut user).await?;
+    start(context, (caller.node_id, caller.role), first, user.boxed()).await
+}
+
+/// `caller`: the id and role in the certificate that asked for it.
+pub(super) async fn start(
+    context: &Context,
+    (caller, role): (String, Role),
+    start: pb::ExecStart,
+    user: BoxStream<'static, Result<pb::ExecRequest, Status>>,
+) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, Failure> {
     let (field, args) = match &start.toolbox {
         Some(toolbox) => ("toolbox.args", &toolbox.args),
         None => ("args", &start.args),
@@ -52,8 +64,8 @@ pub async fn run(
     let service = view.state.service(task.service).map(|service| service.spec.name.clone());
     let span = tracing::info_span!(
         "exec",
-        caller = caller.node_id,
-        role = %caller.role,
+        caller,
+        %role,
         task_id = %task.id,
         service = service.unwrap_or_default(),
         slot = task.slot,

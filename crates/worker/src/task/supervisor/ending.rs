@@ -192,7 +192,9 @@ impl Supervisor {
     pub(super) async fn clear_mounts(&mut self) {
         let (data, task, claims) =
             (self.node.data.clone(), self.task, std::mem::take(&mut self.claims));
+        self.docker_socket = None;
         let _ = cluster_daemon::blocking(move || {
+            crate::docker_socket::discard(&data, task);
             secrets::mounts::discard(&data, task);
             volumes::unmount(&data, task, claims);
         })

@@ -177,6 +177,9 @@ impl Supervisor {
             Ok(Err(error)) => return self.reject(&error).await,
             Err(error) => return self.reject(&error).await,
         };
+        if let Err(error) = self.open_docker_socket() {
+            return self.reject(&error).await;
+        }
         let owner =
             self.network_owner.map(|owner| (shared_networks::LABEL.to_owned(), owner.to_string()));
         spec.labels.extend(owner);
