@@ -34,6 +34,7 @@ use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;
 
+pub use self::mounts::DOCKER_SOCKETS;
 use self::objects::Objects;
 pub use self::objects::slug;
 use self::part::{Part, unknown};
@@ -217,6 +218,8 @@ pub struct Surroundings<'a> {
     pub prunes: bool,
     /// False if a manager is known to be of a release without routes.
     pub knows_routes: bool,
+    /// The same for Docker sockets.
+    pub serves_docker: bool,
 }
 
 /// Returns the objects that the tree describes.

@@ -94,6 +94,7 @@ fn read(application: &Application, root: &Node) -> Result<Stack, String> {
         services: &[],
         prunes: false,
         knows_routes: true,
+        serves_docker: true,
     };
     stack::read(root, &around).map_err(|problem| problem.to_string())
 }

@@ -37,6 +37,7 @@ pub fn traefik(data: &[u8]) {
         services: &[],
         prunes: false,
         knows_routes: true,
+        serves_docker: true,
     };
     for member in stack::read(&loaded.root, &around).expect("labels are never refused").services {
         assert_eq!(routing_problem(&member.spec, &member.routing), None);

@@ -54,7 +54,7 @@ const REFUSED: [(&str, &str); 7] = [
     ("post_start", "put it into the entrypoint, or into a service with `restart: \"no\"`"),
     ("pre_stop", "let the program do it when it gets the stop signal"),
     ("credential_spec", "there are no workers on Windows"),
-    ("use_api_socket", "there is no Docker on the nodes to talk to"),
+    ("use_api_socket", "mount /var/run/docker.sock under `volumes`"),
     ("models", "run the model as a service of its own"),
     ("provider", "nothing here makes such a service; name an image that does its work"),
 ];

@@ -175,12 +175,17 @@ fn take_mounts(
             ours.mounts.push(mount);
         }
     }
-    let files = theirs.options.unwrap_or_default().files.into_iter();
+    let pb::ContainerOptions { files, docker_socket, .. } = *theirs.options.unwrap_or_default();
     let options = ours.options.get_or_insert_default();
+    let is_free = |it: &pb::DockerSocket| ours.mounts.iter().all(|known| known.target != it.target);
+    if let Some(mut socket) = docker_socket.filter(is_free) {
+        socket.read_only |= mode == "ro";
+        options.docker_socket.get_or_insert(socket);
+    }
     let is_mounted = |using: &pb::FileUse| {
         using.variable.is_empty() && !using.target.starts_with("/run/secrets/")
     };
-    for using in files.filter(is_mounted) {
+    for using in files.into_iter().filter(is_mounted) {
         if options.files.iter().all(|known| known.target != using.target) {
             options.files.push(using);
         }

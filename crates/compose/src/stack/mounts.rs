@@ -35,7 +35,8 @@ const OF_MACHINES: [&str; 9] = [
     "/sys",
     "/var/run/docker.sock",
 ];
-const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+/// Where Docker listens on a machine.
+pub const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 /// One entry of `volumes`, as it is written.
 struct Entry<'a> {
@@ -73,10 +74,9 @@ pub fn read(
             MountKind::Volume => {
                 container.mounts.push(volume(service, entry.mount, item, objects, notices)?)
             }
-            MountKind::DockerSocket => notices.push(item.notice(
-                "left out: there is no Docker on the nodes to talk to; what reads labels or starts \
-                 containers through it finds nothing",
-            )),
+            MountKind::DockerSocket => {
+                notices.push(item.notice(add_socket(service, entry.mount, container, objects)))
+            }
             MountKind::NodePath => container.mounts.push(node_path(entry)),
             MountKind::LocalPath => {
                 LocalMount { service, item, mount: entry.mount, container, objects, notices }
@@ -159,6 +159,31 @@ fn classify(entry: &Entry<'_>, item: &Part<'_>) -> Result<MountKind, Problem> {
             None => format!("type `{other}` is unknown; use bind, volume or tmpfs"),
         })),
     }
+}
+
+/// Returns what to say about it.
+fn add_socket(
+    service: &str,
+    pb::Mount { target, read_only, .. }: pb::Mount,
+    container: &mut pb::ContainerSpec,
+    objects: &Objects<'_>,
+) -> String {
+    if !objects.serves_docker() {
+        return "left out: there is no Docker on the nodes to talk to; what reads labels or starts \
+                containers through it finds nothing"
+            .to_owned();
+    }
+    let socket = &mut container.options.get_or_insert_default().docker_socket;
+    if let Some(first) = socket {
+        return format!("left out: a task has one Docker socket, and that is at {}", first.target);
+    }
+    *socket = Some(pb::DockerSocket { target, read_only });
+    let more = if read_only { "view" } else { "view|manage" };
+    format!(
+        "leads to the cluster, and only lists what runs unless more is granted: `clusterctl service update \
+         --docker-api {more} {}`",
+        objects.service_name(service)
+    )
 }
 
 /// A mount has no field for a mode, so memory with a mode becomes the option `tmpfs`.

@@ -93,6 +93,10 @@ impl<'a> Objects<'a> {
         std::mem::take(&mut self.missing)
     }
 
+    pub fn serves_docker(&self) -> bool {
+        self.around.serves_docker
+    }
+
     pub fn builds(&self) -> bool {
         self.around.builds
     }

@@ -42,6 +42,7 @@ fn stack_beside(
         services: &[],
         prunes: false,
         knows_routes: true,
+        serves_docker: true,
     };
     super::read(&loaded.root, &around)
 }
@@ -62,6 +63,25 @@ fn container(spec: pb::ServiceSpec) -> pb::ContainerSpec {
 
 fn said(text: &str) -> String {
     stack(text).unwrap_err().to_string()
+}
+
+#[test]
+fn docker_s_socket_becomes_the_task_s_own() {
+    let text = "services:
+  proxy:
+    image: nginx
+    volumes: ['/var/run/docker.sock:/tmp/docker.sock:ro', '/run/docker.sock:/second']
+  helper: {image: nginx, volumes_from: [proxy]}
+";
+    let stack = stack(text).unwrap();
+    for member in &stack.services {
+        let container = container(member.spec.clone());
+        let socket = pb::DockerSocket { target: "/tmp/docker.sock".into(), read_only: true };
+        assert_eq!(container.options.unwrap().docker_socket, Some(socket));
+        assert_eq!(container.mounts, []);
+    }
+    assert!(stack.notices[0].effect.ends_with("--docker-api view shop_proxy`"));
+    assert!(stack.notices[1].effect.starts_with("left out: a task has one Docker socket"));
 }
 
 /// As in Docker, where only `tty` makes a terminal.

@@ -4,6 +4,7 @@ pub(super) mod check;
 pub(super) mod converge;
 pub(super) mod create;
 pub(super) mod diff;
+pub(super) mod docker_socket;
 pub(super) mod doubts;
 pub(super) mod dry_run;
 mod history;

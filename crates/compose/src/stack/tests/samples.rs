@@ -89,6 +89,7 @@ pub fn stack_of_text(
         services: &[],
         prunes: false,
         knows_routes: true,
+        serves_docker: true,
     };
     let stack = read(&loaded.root, &around).map_err(|problem| problem.to_string())?;
     let mut root = loaded.root;
@@ -175,11 +176,11 @@ fn compare(member: &StackService, wanted: &Value) -> Vec<(&'static str, String, 
     let mounted: Vec<&str> = container.mounts.iter().map(|mount| mount.target.as_str()).collect();
     let files: Vec<&str> = options.files.iter().map(|using| using.target.as_str()).collect();
     let missing = wanted["volumes"].as_array().into_iter().flatten().filter_map(|volume| {
-        let (source, target) = (text(&volume["source"]), text(&volume["target"]));
-        let target = target.trim_end_matches('/').to_owned();
+        let target = text(&volume["target"]).trim_end_matches('/').to_owned();
         let is_there = mounted.contains(&target.as_str())
-            || files.iter().any(|file| file.starts_with(&target));
-        (!is_there && !source.ends_with("docker.sock")).then_some(target)
+            || files.iter().any(|file| file.starts_with(&target))
+            || options.docker_socket.as_ref().is_some_and(|socket| socket.target == target);
+        (!is_there).then_some(target)
     });
     same("volumes", String::new(), missing.collect::<Vec<_>>().join(", "));
     let attached = options

@@ -135,6 +135,7 @@ fn flag(verb: Verb, field: &str, spec: &pb::ServiceSpec) -> Option<String> {
                 _ => "--secret",
             })
         }
+        ("options", "docker_socket.target") => "--docker-api".to_owned(),
         ("options", what) => options::flag(verb, what)?,
         ("job", "schedule" | "schedule.cron") => "--schedule".to_owned(),
         ("job", "schedule.time_zone") => "--schedule-timezone".to_owned(),

@@ -159,6 +159,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         pb::Routing { routes: args.routes.route.clone(), scaling: args.settings.scaling(None)? };
     check::routed(check::Verb::Create, &spec, &routed)?;
     doubts.extend(doubts::templates(&pb::ServiceSpec::default(), &spec));
+    doubts.extend(super::docker_socket::doubts(&pb::ServiceSpec::default(), &spec));
     doubts
         .extend(doubts::flag_after_image::<Args>(args.image_and_args.get(1..).unwrap_or_default()));
     doubts::warn(invocation, &doubts);

@@ -11,9 +11,11 @@ use cluster_client::view::{
 };
 use cluster_compose::values::route::written;
 use cluster_input::quote::one_line;
+use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::GetServiceRequest;
 use cluster_pb::types::v1 as pb;
 
+use super::docker_socket;
 use super::ls::{ports, replicas};
 use super::routing::written_scaling;
 use crate::invocation::{Invocation, for_each};
@@ -122,7 +124,9 @@ fn process(view: &ServiceView) -> Rows {
         ("mounts", mounts.join("; ")),
     ];
     rows.extend(options::rows(&container.options));
+    let grant = view.spec.labels.get(DOCKER_API_LABEL);
     rows.extend([
+        ("docker api", docker_socket::describe(&container.options, grant)),
         ("ports", ports(&view.ports)),
         ("limits", resources(&task.limits)),
         ("reservations", reservations.join(", ")),
@@ -330,7 +334,8 @@ fn restart(policy: &RestartView) -> String {
 }
 
 fn labels(labels: &BTreeMap<String, String>) -> String {
-    let shown: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let of_people = labels.iter().filter(|(key, _)| !docker_socket::is_as_sent(key));
+    let shown: Vec<String> = of_people.map(|(key, value)| format!("{key}={value}")).collect();
     shown.join(", ")
 }
 

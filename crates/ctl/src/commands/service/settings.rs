@@ -15,6 +15,7 @@ use cluster_compose::values::template::hostname;
 use cluster_compose::values::words::{Words, words};
 use cluster_pb::types::v1 as pb;
 
+use super::docker_socket::Grant;
 use crate::flags::switch;
 
 /// The groups that these flags form, for flags that exclude them all.
@@ -113,6 +114,11 @@ struct General {
     /// Signal that asks a task to stop (default: the image's, else SIGTERM)
     #[arg(long, value_name = "SIGNAL", value_parser = signal)]
     stop_signal: Option<String>,
+
+    /// Give tasks a /var/run/docker.sock that leads to the cluster: discover lists what runs, view also reads logs
+    /// and variables, manage may do all that you may, none takes the socket away
+    #[arg(long, value_name = "SCOPE", hide_possible_values = true)]
+    docker_api: Option<Grant>,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -144,6 +150,9 @@ impl<O: clap::Args> Settings<O> {
             ));
         }
         put(&mut spec.replicas, self.general.replicas.map(Replicas::least));
+        if let Some(grant) = self.general.docker_api {
+            grant.apply(spec);
+        }
         let task = spec.task.get_or_insert_default();
         self.general.apply(task);
         self.resources.apply(task);

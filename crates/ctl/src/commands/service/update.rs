@@ -144,6 +144,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     check::changed(&before, &spec)?;
     check::routed(check::Verb::Update, &spec, &routed)?;
     doubts::warn(invocation, &doubts::templates(&before, &spec));
+    doubts::warn(invocation, &super::docker_socket::doubts(&before, &spec));
     doubts::warn(invocation, &scale::empty::slots(&mut client, &before, &spec).await);
     // Present though empty: absent would leave the options as they are.
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();

@@ -14,7 +14,7 @@ use cluster_pb::types::v1 as pb;
 use super::outcome::has_ended;
 use super::present::{Present, name_of, stack_of};
 use super::{fixed, routes};
-use crate::commands::service::{check as spec, order};
+use crate::commands::service::{check as spec, docker_socket, order};
 
 /// Refuses what cannot work, so that nothing is changed by half.
 pub fn admit(stack: &Stack, present: &Present) -> Result<(), Error> {
@@ -123,9 +123,10 @@ pub fn check(stack: &Stack) -> Result<(), Error> {
 fn check_spec(member: &StackService) -> Result<(), Error> {
     let Some((field, problem)) = spec::problem(&member.spec) else { return Ok(()) };
     /// What Compose calls otherwise.
-    const KEYS: [(&str, &str); 8] = [
+    const KEYS: [(&str, &str); 9] = [
         ("aliases", "networks"),
         ("args", "command"),
+        ("docker_socket", "volumes"),
         ("env", "environment"),
         ("hosts", "extra_hosts"),
         ("limits", "mem_limit"),
@@ -270,6 +271,7 @@ pub fn wanted(
             (using.version, using.file) = (known.version, known.file);
         }
     }
+    docker_socket::keep(&mut spec, spec_before);
     order::keep(&mut spec, spec_before);
     order::keep_networks(&mut spec, spec_before);
     spec

@@ -54,6 +54,8 @@ pub struct Project {
     pub prunes: bool,
     /// Until a manager shows that it does not.
     pub knows_routes: bool,
+    /// The same for Docker sockets.
+    pub serves_docker: bool,
     /// Those that the cluster has, once it was asked.
     pub volumes: BTreeSet<String>,
     services: Vec<Service>,
@@ -130,6 +132,7 @@ impl Files {
             builds: false,
             prunes: false,
             knows_routes: true,
+            serves_docker: true,
             volumes: BTreeSet::new(),
             services: Vec::new(),
         })
@@ -215,6 +218,7 @@ impl Project {
             services: &self.services,
             prunes: self.prunes,
             knows_routes: self.knows_routes,
+            serves_docker: self.serves_docker,
         };
         read(&around)
     }
@@ -224,6 +228,7 @@ impl Project {
         self.volumes = present.volumes.iter().map(|volume| volume.name.clone()).collect();
         self.services.clone_from(&present.services);
         self.knows_routes = client.knows_routes();
+        self.serves_docker = client.serves_docker();
     }
 
     /// As [`Self::read`], and prints each deviation from the file.

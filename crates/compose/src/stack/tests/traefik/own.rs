@@ -32,6 +32,7 @@ fn beside(text: &str, services: &[pb::Service], prunes: bool, knows_routes: bool
         services,
         prunes,
         knows_routes,
+        serves_docker: knows_routes,
     };
     read(&load(&[source], &outside).unwrap().root, &around).unwrap()
 }
