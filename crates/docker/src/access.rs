@@ -5,7 +5,7 @@ mod visit;
 use cluster_model::spec::DOCKER_API_SCOPES;
 use http::StatusCode;
 
-pub use self::visit::{Grants, TaskSocket, Visit};
+pub use self::visit::{Answer, Grants, TaskSocket, Visit};
 use crate::error::Error;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::access::{Rights, Visit};
+use crate::access::{Answer, Rights, Visit};
 use crate::call::Call;
 use crate::containers::Meters;
 use crate::control::Control;
@@ -102,16 +102,15 @@ async fn answer(
         .ok_or_else(|| Error::new(StatusCode::NOT_FOUND, "page not found"))?;
     let call = Call { engine, control, rights: Rights::OF_USERS, version, name, request };
     let Some(visit) = visit else { return (route.handler)(call).await };
-    let (rights, pass) = visit.admit(route.needs, is_stream(route, &call)).await?;
+    let (rights, pass) = visit.admit(route.needs, kind_of_answer(route, &call)).await?;
     Ok(visit.accompany((route.handler)(Call { rights, ..call }).await?, pass))
 }
 
-/// Whether the answer may last for as long as the client likes.
-fn is_stream(route: &Route, call: &Call) -> bool {
+fn kind_of_answer(route: &Route, call: &Call) -> Answer {
     match route.path.rsplit('/').next() {
-        Some("events" | "logs" | "start") => true,
-        Some("stats") => call.switch("stream").unwrap_or(true),
-        _ => false,
+        Some("events" | "logs" | "start" | "wait") => Answer::Stream,
+        Some("stats") if call.switch("stream").unwrap_or(true) => Answer::Statistics,
+        _ => Answer::Whole,
     }
 }
 

@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use http::Method;
 use tokio::sync::watch;
 
+use super::Answer::{Statistics, Stream, Whole};
 use super::*;
 use crate::{reply, route};
 
@@ -45,8 +46,8 @@ fn visit(scope: Scope) -> (Arc<Follower>, Visit) {
     (follower.clone(), Visit::new(Arc::new(TaskSocket::new(follower))))
 }
 
-async fn status(visit: &Visit, needs: Scope, is_stream: bool) -> u16 {
-    visit.admit(needs, is_stream).await.map_or_else(|error| error.status.as_u16(), |_| 200)
+async fn status(visit: &Visit, needs: Scope, answer: Answer) -> u16 {
+    visit.admit(needs, answer).await.map_or_else(|error| error.status.as_u16(), |_| 200)
 }
 
 #[test]
@@ -63,22 +64,22 @@ fn a_label_grants_only_what_it_names_and_read_only_never_more_than_view() {
 #[tokio::test]
 async fn a_grant_and_its_withdrawal_hold_for_the_next_request() {
     let (follower, visit) = visit(Scope::Discover);
-    assert_eq!(status(&visit, Scope::Manage, false).await, 403);
+    assert_eq!(status(&visit, Scope::Manage, Whole).await, 403);
     follower.leaders.send_replace(Some(grant(Scope::Manage)));
-    assert_eq!(status(&visit, Scope::Manage, false).await, 200);
+    assert_eq!(status(&visit, Scope::Manage, Whole).await, 200);
     follower.leaders.send_replace(None);
-    assert_eq!(status(&visit, Scope::Manage, false).await, 503);
+    assert_eq!(status(&visit, Scope::Manage, Whole).await, 503);
     follower.leaders.send_replace(Some(grant(Scope::Discover)));
-    let (rights, _) = visit.admit(Scope::Discover, false).await.unwrap();
+    let (rights, _) = visit.admit(Scope::Discover, Whole).await.unwrap();
     assert_eq!(rights.variable("KEY=secret"), "KEY=***");
     follower.leaders.send_replace(None);
-    assert_eq!(status(&visit, Scope::Discover, false).await, 200);
+    assert_eq!(status(&visit, Scope::Discover, Whole).await, 200);
 }
 
 #[tokio::test]
 async fn a_stream_ends_with_its_right_and_an_idle_connection_stays() {
     let (follower, visit) = visit(Scope::Manage);
-    let (_, pass) = visit.admit(Scope::View, true).await.unwrap();
+    let (_, pass) = visit.admit(Scope::View, Stream).await.unwrap();
     let logs = visit.accompany(reply::empty(StatusCode::OK), pass);
     follower.known.send_replace(grant(Scope::View));
     assert!(visit.withdrawn().now_or_never().is_none());
@@ -87,7 +88,7 @@ async fn a_stream_ends_with_its_right_and_an_idle_connection_stays() {
     drop(logs);
     assert!(visit.withdrawn().now_or_never().is_none());
 
-    let (_, pass) = visit.admit(Scope::Manage, true).await.unwrap();
+    let (_, pass) = visit.admit(Scope::Manage, Stream).await.unwrap();
     drop(visit.accompany(reply::empty(StatusCode::SWITCHING_PROTOCOLS), pass));
     follower.known.send_replace(grant(Scope::View));
     assert!(visit.withdrawn().now_or_never().is_some());
@@ -97,11 +98,12 @@ async fn a_stream_ends_with_its_right_and_an_idle_connection_stays() {
 async fn streams_beyond_the_limit_are_refused_and_requests_wait() {
     let (_, visit) = visit(Scope::Discover);
     let mut passes = Vec::new();
-    for is_stream in [[true; 16].as_slice(), &[false; 64]].concat() {
-        passes.push(visit.admit(Scope::Discover, is_stream).await.unwrap());
+    for answer in [[Stream; 16].as_slice(), &[Statistics; 128], &[Whole; 64]].concat() {
+        passes.push(visit.admit(Scope::Discover, answer).await.unwrap());
     }
-    assert_eq!(status(&visit, Scope::Discover, true).await, 429);
-    let mut waiting = Box::pin(status(&visit, Scope::Discover, false));
+    assert_eq!(status(&visit, Scope::Discover, Stream).await, 429);
+    assert_eq!(status(&visit, Scope::Discover, Statistics).await, 429);
+    let mut waiting = Box::pin(status(&visit, Scope::Discover, Whole));
     assert!(tokio::time::timeout(Duration::ZERO, &mut waiting).await.is_err());
     passes.pop();
     assert_eq!(waiting.await, 200);

@@ -18,6 +18,8 @@ use crate::reply::Reply;
 
 const REQUESTS_MAX: usize = 64;
 const STREAMS_MAX: usize = 16;
+/// Dashboards keep one for each container, and those of a service share their source.
+const STATISTICS_MAX: usize = 128;
 /// Programs ask for many objects at once, and few of them try again.
 const TURN_WITHIN: Duration = Duration::from_secs(10);
 
@@ -34,11 +36,20 @@ pub trait Grants: Send + Sync + 'static {
     async fn lacks(&self, scope: Scope);
 }
 
+/// The kinds of answers, each with its own limit. All but the first last for as long as the client likes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Answer {
+    Whole,
+    Stream,
+    Statistics,
+}
+
 /// What all connections of a task share.
 pub struct TaskSocket {
     grants: Arc<dyn Grants>,
     requests: Arc<Semaphore>,
     streams: Arc<Semaphore>,
+    statistics: Arc<Semaphore>,
 }
 
 /// One connection of a task.
@@ -59,15 +70,25 @@ pub struct Pass {
 impl TaskSocket {
     pub fn new(grants: Arc<dyn Grants>) -> Self {
         let room = |places| Arc::new(Semaphore::new(places));
-        Self { grants, requests: room(REQUESTS_MAX), streams: room(STREAMS_MAX) }
+        Self {
+            grants,
+            requests: room(REQUESTS_MAX),
+            streams: room(STREAMS_MAX),
+            statistics: room(STATISTICS_MAX),
+        }
     }
 
-    async fn place(&self, is_stream: bool) -> Result<OwnedSemaphorePermit, Error> {
-        let (place, most, what) = if is_stream {
-            (self.streams.clone().try_acquire_owned().ok(), STREAMS_MAX, "streams")
-        } else {
-            let turn = timeout(TURN_WITHIN, self.requests.clone().acquire_owned()).await;
-            (turn.ok().and_then(Result::ok), REQUESTS_MAX, "requests")
+    async fn place(&self, answer: Answer) -> Result<OwnedSemaphorePermit, Error> {
+        let at_once = |room: &Arc<Semaphore>| room.clone().try_acquire_owned().ok();
+        let (place, most, what) = match answer {
+            Answer::Whole => {
+                let turn = timeout(TURN_WITHIN, self.requests.clone().acquire_owned()).await;
+                (turn.ok().and_then(Result::ok), REQUESTS_MAX, "requests")
+            }
+            Answer::Stream => (at_once(&self.streams), STREAMS_MAX, "streams"),
+            Answer::Statistics => {
+                (at_once(&self.statistics), STATISTICS_MAX, "streams of statistics")
+            }
         };
         place.ok_or_else(|| {
             let message =
@@ -113,12 +134,12 @@ impl Visit {
     pub(crate) async fn admit(
         &self,
         needs: Scope,
-        is_stream: bool,
+        answer: Answer,
     ) -> Result<(Rights, Pass), Error> {
-        let _place = self.socket.place(is_stream).await?;
+        let _place = self.socket.place(answer).await?;
         let rights = self.socket.rights(needs).await?;
         // A write is answered, even if it takes its author's grant away.
-        self.needs.send_replace(is_stream.then_some(needs));
+        self.needs.send_replace((answer != Answer::Whole).then_some(needs));
         Ok((rights, Pass { needs: self.needs.clone(), _place }))
     }
 

@@ -33,6 +33,7 @@ fn stack_in(folder: &Path, files: &[&str]) -> Stack {
         services: &[],
         prunes: false,
         knows_routes: true,
+        serves_docker: true,
     };
     let volumes = &stack::written_folders(&root, &around);
     stack::read(&root, &Surroundings { volumes, ..around }).unwrap()

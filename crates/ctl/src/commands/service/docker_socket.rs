@@ -1,11 +1,9 @@
 //! The Docker socket of a service's tasks, and what they are granted there.
 
 use clap::ValueEnum;
+use cluster_docker::{AS_SENT_LABEL, PREVIOUS_LABEL};
 use cluster_model::spec::{ContainerOptions, DOCKER_API_LABEL, DockerSocket};
 use cluster_pb::types::v1 as pb;
-
-/// Begins the labels in which Docker's API keeps a spec as its client sent it.
-const AS_SENT: &str = "cluster.docker-as-sent";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Grant {
@@ -44,15 +42,15 @@ pub fn describe(options: &ContainerOptions, label: Option<&String>) -> String {
 }
 
 /// Whether a label only serves Docker's API, and is nothing for people.
-pub fn is_as_sent(label: &str) -> bool {
-    label.starts_with(AS_SENT)
+pub fn is_note(label: &str) -> bool {
+    [AS_SENT_LABEL, PREVIOUS_LABEL].contains(&label)
 }
 
-/// Keeps the labels that a Compose file does not speak of: a grant, while there is a socket, and the spec as it was sent.
+/// Keeps the labels that a Compose file does not speak of: a grant, while there is a socket, and the notes of Docker's API.
 pub fn keep(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     let keeps_socket = socket(spec).and(socket(before)).is_some();
     for (key, value) in &before.labels {
-        if is_as_sent(key) || (keeps_socket && key == DOCKER_API_LABEL) {
+        if is_note(key) || (keeps_socket && key == DOCKER_API_LABEL) {
             spec.labels.entry(key.clone()).or_insert_with(|| value.clone());
         }
     }
@@ -131,7 +129,7 @@ mod tests {
     #[test]
     fn a_deploy_keeps_a_grant_unless_the_file_has_its_own_or_no_socket() {
         let mut before = granted(Grant::Manage, read_only());
-        before.labels.insert(AS_SENT.into(), "{}".into());
+        before.labels.insert(AS_SENT_LABEL.into(), "{}".into());
         let deployed = |mut spec| {
             keep(&mut spec, &before);
             spec

@@ -334,7 +334,7 @@ fn restart(policy: &RestartView) -> String {
 }
 
 fn labels(labels: &BTreeMap<String, String>) -> String {
-    let of_people = labels.iter().filter(|(key, _)| !docker_socket::is_as_sent(key));
+    let of_people = labels.iter().filter(|(key, _)| !docker_socket::is_note(key));
     let shown: Vec<String> = of_people.map(|(key, value)| format!("{key}={value}")).collect();
     shown.join(", ")
 }

@@ -28,7 +28,7 @@ use crate::context::Context;
 /// Of all tasks, through one manager.
 const CONNECTIONS_MAX: usize = 4096;
 /// Of one task: more than its worker accepts, since this side learns of an end later.
-const TASK_CONNECTIONS_MAX: usize = 256;
+const TASK_CONNECTIONS_MAX: usize = 512;
 const PART_BYTES: usize = 32 << 10;
 const FIRST_WITHIN: Duration = Duration::from_secs(10);
 
