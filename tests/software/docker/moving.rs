@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
-use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -97,14 +96,24 @@ struct Counter {
 }
 
 impl Counter {
-    fn start(cluster: &Cluster, address: IpAddr) -> Self {
+    fn start(cluster: &Cluster) -> Self {
+        Self::of(cluster, 8080, "/count")
+    }
+
+    /// For a page without a number, it counts the answers itself.
+    fn of(cluster: &Cluster, port: u16, path: &'static str) -> Self {
+        let address = cluster.address("worker-1");
         let counter = Self { numbers: Arc::default(), is_over: Arc::default() };
         let (numbers, is_over) = (counter.numbers.clone(), counter.is_over.clone());
         let count = move || {
             while !is_over.load(Ordering::Relaxed) {
-                if let Ok((200, body)) = http::get(address, 8080, "/count") {
-                    let number = body.trim().parse().expect("a number");
-                    numbers.lock().expect("the numbers").push((number, Instant::now()));
+                if let Ok((200, body)) = http::get(address, port, path) {
+                    let mut numbers = numbers.lock().expect("the numbers");
+                    let number = match path {
+                        "/count" => body.trim().parse().expect("a number"),
+                        _ => numbers.len() as u64,
+                    };
+                    numbers.push((number, Instant::now()));
                 }
                 std::thread::sleep(Duration::from_millis(10));
             }
@@ -136,6 +145,14 @@ impl Drop for Counter {
     }
 }
 
+/// Waits for new rows. None may be lost. Returns the longest pause that ended after `since`.
+fn has_all_rows(writer: &Writer, since: Instant) -> Duration {
+    let now = Instant::now();
+    until("rows are written", PATIENCE, || writer.wrote_since(now, 20));
+    assert_eq!(writer.missing().expect("the rows").len(), 0, "rows were lost");
+    longest_stop(&writer.rows(), since)
+}
+
 /// The shop on a Swarm with autolock, and its table.
 fn open_shop(cluster: &Cluster) -> (Vec<Dockerd<'_>>, Database) {
     let swarm = Dockerd::swarm(cluster, &["worker-1", "worker-2"], &["--autolock"]);
@@ -161,16 +178,12 @@ fn a_stack_loses_no_row_although_each_step_of_its_move_and_its_return_is_killed(
     let (swarm, database) = open_shop(&cluster);
     let docker = &swarm[0];
     let writer = Writer::start(&database, Duration::from_millis(10));
-    let counter = Counter::start(&cluster, cluster.address("worker-1"));
-    let has_all = |since: Instant| {
-        let now = Instant::now();
-        until("rows are written", PATIENCE, || writer.wrote_since(now, 20));
-        assert_eq!(writer.missing().expect("the rows").len(), 0, "rows were lost");
-        (longest_stop(&writer.rows(), since), counter.goes_on(since))
-    };
+    let counter = Counter::start(&cluster);
+    let has_all = || (has_all_rows(&writer, Instant::now()), counter.goes_on(Instant::now()));
     let (go, back) = (["shop", "--go"], ["shop", "--back"]);
     let spec = || docker.inspect(&["service", "inspect", "shop_db"])["Spec"].take();
-    let (old_spec, images) = (spec(), docker.good(&["images", "--quiet", "--all"]));
+    let images = || docker.on_machine(&["sh", "-c", "/usr/bin/docker images --quiet --all | sort"]);
+    let (old_spec, old_images) = (spec(), images());
 
     let other = cluster.lab().folder().join("other");
     fs::write(&other, "another").expect("a file");
@@ -189,7 +202,7 @@ fn a_stack_loses_no_row_although_each_step_of_its_move_and_its_return_is_killed(
         kill_at(&cluster, docker, &go, words, || {});
     }
     assert!(import(docker, 0, &go).contains("go back:    clusterctl import docker shop --back"));
-    has_all(Instant::now());
+    has_all();
     assert_eq!(cluster.running("shop_db").len(), 1);
     assert_eq!(spec()["Mode"]["Replicated"]["Replicas"], 0);
 
@@ -199,7 +212,7 @@ fn a_stack_loses_no_row_although_each_step_of_its_move_and_its_return_is_killed(
         fs::remove_file(&other).expect("it goes");
     }
     assert_eq!(docker.good(&["service", "ls", "--format", "{{.Name}}"]), "shop_db\nshop_web");
-    assert_eq!(docker.good(&["images", "--quiet", "--all"]), images);
+    assert_eq!(images(), old_images);
     let search = "grep -rlsa no-disk-has-this import manager-1 worker-1/*.log docker-data/containers \
                   docker-data/swarm docker-data/volumes; true";
     assert_eq!(docker.on_machine(&["sh", "-c", search]), "");
@@ -213,18 +226,43 @@ fn a_stack_loses_no_row_although_each_step_of_its_move_and_its_return_is_killed(
     );
     kill_at(&cluster, docker, &back, "step 3 of 3", || {});
     import(docker, 0, &back);
-    has_all(Instant::now());
+    has_all();
     assert_eq!(spec(), old_spec);
     assert_eq!(cluster.good(&["service", "ls", "--quiet"]), "");
     assert_eq!(docker.good(&["ps", "--all", "--quiet", "--filter", "label=cluster.import"]), "");
+}
 
-    // Undisturbed, and over the volumes that the first move has left.
-    for line in [go, back] {
+/// It prints what docs/benchmarks.md says of moves.
+#[test]
+#[ignore = "a gigabyte of rows"]
+fn a_large_database_and_a_server_without_data_are_back_within_a_minute() {
+    let cluster = Cluster::bare("move-large", 1, 2, |options| options.disk = Some(DISK));
+    let (swarm, database) = open_shop(&cluster);
+    let docker = &swarm[0];
+    let ballast =
+        "CREATE TABLE ballast AS SELECT repeat('x', 1000) FROM generate_series(1, 1000000)";
+    database.ask(ballast).and_then(|_| database.ask("CHECKPOINT")).expect("it is filled");
+    let writer = Writer::start(&database, Duration::from_millis(10));
+    for flag in ["--go", "--back"] {
         let begun = Instant::now();
-        import(docker, 0, &line);
+        import(docker, 0, &["shop", flag]);
         let took = begun.elapsed();
-        let (rows, numbers) = has_all(begun);
-        eprintln!("{line:?} took {took:.2?}; no rows for {rows:.2?}, no numbers for {numbers:.2?}");
+        let away = has_all_rows(&writer, begun);
+        eprintln!("PostgreSQL: {flag} took {took:.2?}, and no row was written for {away:.2?}");
+        assert!(flag == "--go" || took < Duration::from_secs(60));
+    }
+    drop(writer);
+    docker.good(&["stack", "rm", "shop"]);
+    docker.good(&["run", "--detach", "--name", "plain", "--publish", "8081:80", "web:1"]);
+    let visitor = Counter::of(&cluster, 8081, "/");
+    for flag in ["--go", "--back"].repeat(3) {
+        let begun = Instant::now();
+        import(docker, 0, &["plain", flag]);
+        let took = begun.elapsed();
+        eprintln!(
+            "no data: {flag} took {took:.2?}, and the port was closed for {:.2?}",
+            visitor.goes_on(begun)
+        );
     }
 }
 
@@ -240,7 +278,7 @@ fn a_project_returns_by_itself_from_a_move_that_fails_and_later_with_its_changed
     fs::write(data.join("large"), vec![7; 3 << 20]).expect("its data");
     fs::write(&file, WIKI).expect("its file");
     docker.compose(&["--file", &file.display().to_string(), "up", "--detach"]);
-    let counter = Counter::start(&cluster, cluster.address("worker-1"));
+    let counter = Counter::start(&cluster);
     let state = || {
         let format = "{{.State.Running}} {{.HostConfig.RestartPolicy.Name}}";
         docker.good(&["inspect", "--format", format, "wiki_web_1"])
@@ -255,12 +293,11 @@ fn a_project_returns_by_itself_from_a_move_that_fails_and_later_with_its_changed
     counter.goes_on(begun);
 
     fs::write(&file, WIKI.replace("'80'", "none")).expect("its file");
-    assert!(
-        docker
-            .ctl(&["import", "docker", "wiki", "--go", "--wait-timeout", "5s"])
-            .stderr
-            .contains("runs on Docker again")
-    );
+    let said = docker.ctl(&["import", "docker", "wiki", "--go", "--wait-timeout", "5s"]).stderr;
+    eprintln!("{said}");
+    for words in ["service wiki_web is created", "wiki did not move, and runs on Docker again"] {
+        assert!(said.contains(words), "{said}");
+    }
     counter.goes_on(begun);
     assert_eq!(state(), "true always");
 

@@ -126,9 +126,13 @@ impl Around {
             return self.local();
         }
         let node = self.nodes.iter().find(|node| node["ID"] == node_id).unwrap_or(&Value::Null);
+        // A manager may have 0.0.0.0 as the other.
+        let of_manager =
+            text(&node["ManagerStatus"]["Addr"]).rsplit_once(':').map(|(host, _)| host);
+        let address = of_manager.unwrap_or(text(&node["Status"]["Addr"])).trim_matches(['[', ']']);
         Machine {
             hostname: node["Description"]["Hostname"].as_str().unwrap_or(node_id).to_owned(),
-            address: text(&node["Status"]["Addr"]).to_owned(),
+            address: address.to_owned(),
             is_local: false,
         }
     }

@@ -22,8 +22,8 @@ use super::progress::failed;
 const BLOCK: usize = 64 << 10;
 /// The kernel's bound on the names of a file's attributes, and on each value.
 const ATTRIBUTES_MAX: usize = 64 << 10;
-/// The machine's own, and different for each container.
-const SELINUX: &[u8] = b"security.selinux";
+/// Attributes that are no data: the machine's labels, and the notes of workers.
+const NO_DATA: [&[u8]; 2] = [b"security.selinux", b"user.cluster."];
 
 /// What a run did.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -223,7 +223,8 @@ fn attributes(from: &Path, to: &Path) -> io::Result<()> {
             listed => listed?,
         };
         let names = buffer[..length].split(|byte| *byte == 0);
-        Ok(names.filter(|name| !name.is_empty() && *name != SELINUX).map(<[u8]>::to_vec).collect())
+        let is_data = |name: &[u8]| !NO_DATA.iter().any(|other| name.starts_with(other));
+        Ok(names.filter(|name| !name.is_empty() && is_data(name)).map(<[u8]>::to_vec).collect())
     };
     let (wanted, found) = (names(from)?, names(to)?);
     for name in found.difference(&wanted) {

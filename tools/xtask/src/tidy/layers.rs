@@ -40,6 +40,8 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cluster-docker",
         &["cluster-compose", "cluster-input", "cluster-model", "cluster-pb", "cluster-wire"],
     ),
+    // What runs on Docker in, Compose files and plans of moves out.
+    ("cluster-import", &["cluster-client", "cluster-compose", "cluster-input", "cluster-pb"]),
     // Putting a daemon on a machine: checks of the machine, settings, systemd.
     (
         "cluster-setup",

@@ -50,7 +50,11 @@ pub async fn origins(
         let old = old.find(|old| old.json["Config"]["Image"] == name);
         let ran = old.map_or(name, |old| text(&old.json["Image"]));
         let Some(image) = inspect(it, ran).await? else { continue };
-        let mut digests = items(&image["RepoDigests"]).iter().map(text);
+        let mut digests = items(&image["RepoDigests"])
+            .iter()
+            .map(text)
+            // With containerd's store, images that were only built have one too: their id.
+            .filter(|known| !known.ends_with(text(&image["Id"])));
         match digests
             .find(|known| repository(known) == repository(name))
             .and_then(|it| it.split_once('@'))

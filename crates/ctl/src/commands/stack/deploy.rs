@@ -67,7 +67,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut project = args.files.read()?;
     project.builds = args.build;
     // Mistakes in the file are told before anybody is asked.
-    let missing = project.read()?.missing;
+    let missing = project.read_alone()?.missing;
     if !args.dry_run.dry_run {
         refuse_missing(&missing)?;
     }

@@ -53,7 +53,7 @@ struct ChangeView {
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let mut project = args.files.read()?;
-    warn_of_missing(&project.read()?.missing, invocation);
+    warn_of_missing(&project.read_alone()?.missing, invocation);
     let mut client = invocation.client()?;
     let present = Present::read(&mut client, false).await?;
     project.prunes = args.prune;

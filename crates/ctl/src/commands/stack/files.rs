@@ -206,6 +206,16 @@ impl Project {
         self.with_surroundings(|around| stack::read(&self.loaded.root, around)).map_err(refused)
     }
 
+    /// The same before the cluster was asked. It may have the volume of a folder that is too large to send along.
+    pub fn read_alone(&self) -> Result<Stack, Error> {
+        let root = &self.loaded.root;
+        let read = self.with_surroundings(|around| {
+            let volumes = &stack::written_folders(root, around);
+            stack::read(root, &Surroundings { volumes, ..*around })
+        });
+        read.map_err(refused)
+    }
+
     pub fn with_surroundings<T>(&self, read: impl FnOnce(&Surroundings<'_>) -> T) -> T {
         let variables = |name: &str| variable(&self.variables, name);
         let around = Surroundings {
