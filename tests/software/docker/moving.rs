@@ -191,10 +191,10 @@ fn a_stack_loses_no_row_although_each_step_of_its_move_and_its_return_is_killed(
     assert!(import(docker, 1, &go).contains("--use-existing key"));
     cluster.good(&["secret", "rm", "key"]);
 
-    kill_at(&cluster, docker, &go, "step 1 of 5", || {
+    kill_at(&cluster, docker, &go, "secret key is copied", || {
         assert!(import(docker, 1, &back).contains("another import works with"));
     });
-    for words in ["secret key is copied", "step 2 of 5", "copying worker-2:"] {
+    for words in ["step 2 of 5", "copying worker-2:"] {
         kill_at(&cluster, docker, &go, words, || {});
     }
     assert_eq!(spec(), old_spec, "it was touched before step 4");
@@ -217,7 +217,7 @@ fn a_stack_loses_no_row_although_each_step_of_its_move_and_its_return_is_killed(
                   docker-data/swarm docker-data/volumes; true";
     assert_eq!(docker.on_machine(&["sh", "-c", search]), "");
 
-    for words in ["step 1 of 3", "step 2 of 3", "is copied to"] {
+    for words in ["service shop_db is removed", "is copied to"] {
         kill_at(&cluster, docker, &back, words, || {});
     }
     assert!(import(docker, 1, &go).contains("on its way back"));

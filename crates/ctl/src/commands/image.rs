@@ -2,7 +2,7 @@
 
 pub mod load;
 mod ls;
-mod rm;
+pub mod rm;
 pub mod source;
 
 use clap::Subcommand;

@@ -150,6 +150,15 @@ fn a_project_keeps_its_folders_and_its_anonymous_volumes() {
 }
 
 #[test]
+fn a_file_that_no_config_holds_comes_with_its_folder() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::create_dir(folder.path().join("data")).unwrap();
+    std::fs::write(folder.path().join("data/rows.db"), vec![1; 3 << 19]).unwrap();
+    let file = "services:\n  db:\n    image: db:1\n    volumes: [./data:/data]\n";
+    assert!(stack_in(folder.path(), &[file]).files.is_empty());
+}
+
+#[test]
 fn a_volume_on_several_nodes_needs_a_choice() {
     let file =
         "services:\n  web:\n    image: web:1\n    volumes: [pages:/pages]\nvolumes:\n  pages:\n";

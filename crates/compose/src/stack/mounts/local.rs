@@ -157,7 +157,9 @@ impl LocalMount<'_, '_> {
         self.push_volume(volume, pb::Mount { subpath, file_mode, ..self.mount.clone() });
     }
 
-    fn add_data_folder(&mut self, path: &str, folder: DataFolder, files: Vec<Sent>) {
+    fn add_data_folder(&mut self, path: &str, folder: DataFolder, mut files: Vec<Sent>) {
+        // No config holds such a file, so the volume got it by an import.
+        files.retain(|file| !folder.is_there || file.content.len() <= FileKind::Config.bytes_max());
         if !folder.is_there && files.is_empty() {
             self.notice(KEPT);
         } else if !folder.is_there && !self.mount.read_only {

@@ -8,7 +8,7 @@ use crate::invocation::{Invocation, for_each};
 use crate::text::bytes;
 
 /// What workers say who do not have an image that they are to remove.
-const NOT_HERE: &str = "there is no image ";
+pub const NOT_HERE: &str = "there is no image ";
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

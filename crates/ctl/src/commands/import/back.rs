@@ -47,10 +47,11 @@ pub async fn bring(
     // Docker has the application from here on, whether its tasks come up or not.
     Progress::remove(&it.folder)?;
     let running = docker::await_running(it, &progress).await;
-    Box::pin(images::unload_helper(it)).await;
-    running?;
-    it.say(format!("{name} runs on Docker again, after {}", since(begun)));
-    Ok(())
+    if running.is_ok() {
+        it.say(format!("{name} runs on Docker again, after {}", since(begun)));
+    }
+    Box::pin(images::unload_helper(it, &progress.folders)).await;
+    running
 }
 
 async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> Result<(), Error> {

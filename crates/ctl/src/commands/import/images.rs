@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
+use std::time::Duration;
 
 use cluster_client::Error;
 use cluster_compose::stack::Stack;
@@ -18,8 +19,11 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
 
 use super::checks::Plan;
-use super::moving::Move;
+use super::moving::{Move, Wait};
 use crate::commands::image::load::put_on_workers;
+use crate::commands::image::rm::NOT_HERE;
+
+const UNLOADED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Where the workers get the images from.
 #[derive(Default)]
@@ -150,7 +154,7 @@ pub fn helper_archive(name: &str) -> Result<Vec<u8>, Error> {
 /// This program, for the machines with these folders.
 pub async fn load_helper(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
     let archive = helper_archive(&helper::name(it.name))?;
-    for node in folders.iter().map(|folder| folder.node.as_str()).collect::<BTreeSet<_>>() {
+    for node in nodes_of(folders) {
         let archive = Box::new(Cursor::new(archive.clone()));
         let nodes = put_on_workers(it.invocation.client()?, archive, Some(node), |_| {}).await;
         nodes.and_then(|nodes| refuse_failure(&nodes)).map_err(|error| Error {
@@ -163,8 +167,27 @@ pub async fn load_helper(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Er
     Ok(())
 }
 
-pub async fn unload_helper(it: &mut Move<'_>) {
-    let request = RemoveImagesRequest { image: helper::name(it.name), ..Default::default() };
-    // Most workers never had it. One that keeps it gives it up when its disk is full.
-    let _ = it.client.remove_images(request).await;
+/// A worker refuses until it has cleaned up after the last container. If that takes long, the image stays until its disk
+/// is full.
+pub async fn unload_helper(it: &mut Move<'_>, folders: &[Folder]) {
+    let wait = Wait::at_most(UNLOADED_WITHIN);
+    for node in nodes_of(folders) {
+        let request =
+            RemoveImagesRequest { node: node.to_owned(), image: helper::name(it.name), all: false };
+        let keeps = |node: &NodeImages| !node.error.is_empty() && !node.error.starts_with(NOT_HERE);
+        while it
+            .client
+            .remove_images(request.clone())
+            .await
+            .is_ok_and(|done| done.nodes.iter().any(keeps))
+        {
+            if wait.more(String::new).await.is_err() {
+                break;
+            }
+        }
+    }
+}
+
+fn nodes_of(folders: &[Folder]) -> BTreeSet<&str> {
+    folders.iter().map(|folder| folder.node.as_str()).collect()
 }

@@ -59,7 +59,7 @@ pub async fn remove(
     if present.of_stack(stack).next().is_none() && !labels.any(|labels| is_of(stack, labels)) {
         return Ok(());
     }
-    super::rm::remove(stack, client, invocation).await
+    super::rm::remove(stack, client, invocation).await.map(drop)
 }
 
 fn misspelled(error: clap::Error) -> Error {

@@ -31,17 +31,25 @@ pub struct Args {
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     for_each(invocation, &args.stacks, async |invocation, stack| {
-        remove(stack, &mut client, invocation).await?;
+        let volumes = remove(stack, &mut client, invocation).await?;
+        if !volumes.is_empty() {
+            let names = volumes.join(" ");
+            let line = format!(
+                "volumes stay with their data; `clusterctl volume rm {names}` removes them"
+            );
+            invocation.printer.say(&line);
+        }
         invocation.printer.data(stack)
     })
     .await
 }
 
+/// Returns the names of its volumes, which stay.
 pub(super) async fn remove(
     stack: &str,
     client: &mut Client,
     invocation: &mut Invocation,
-) -> Result<(), Error> {
+) -> Result<Vec<String>, Error> {
     // First, so that no service is created after the others were listed.
     let mut removed = queue::withdraw_all(client, stack).await?.len();
     let present = Present::read(client, false).await?;
@@ -74,14 +82,7 @@ pub(super) async fn remove(
         .volumes
         .iter()
         .filter(|volume| volume.spec.as_ref().is_some_and(|spec| is_of(stack, &spec.labels)));
-    let volumes: Vec<&str> = volumes.map(|volume| volume.name.as_str()).collect();
-    if !volumes.is_empty() {
-        let names = volumes.join(" ");
-        let line =
-            format!("volumes stay with their data; `clusterctl volume rm {names}` removes them");
-        invocation.printer.say(&line);
-    }
-    Ok(())
+    Ok(volumes.map(|volume| volume.name.clone()).collect())
 }
 
 /// Tasks that still end keep it, and with it their addresses.
