@@ -3,7 +3,7 @@
 mod view;
 
 use cluster_pb::control::v1 as pb;
-use cluster_pb::types::v1::{FileKind, Service, ServiceSpec};
+use cluster_pb::types::v1::{FileKind, Service};
 use http::StatusCode;
 use serde_json::json;
 
@@ -37,7 +37,8 @@ async fn list(call: Call) -> Result<Reply, Error> {
                 && filters.admit_prefix("name", &spec.name)
                 && filters.admit_equal("mode", view::mode(spec))
                 && filters.admit_equal("runtime", "container")
-                && filters.admit_labels("label", &spec.labels)
+                && (filters.values("label").is_empty()
+                    || filters.admit_labels("label", &spec::labels(spec)))
         })
     });
     Ok(reply::list(admitted.map(|service| {
@@ -75,9 +76,9 @@ async fn create(mut call: Call) -> Result<Reply, Error> {
     if sent.name.is_empty() {
         sent.name = made_up_name();
     }
-    let Written { spec, mut warnings, .. } =
-        with_known(&call, |known| spec::create(sent, known)).await?;
-    store_login(&call, &spec).await?;
+    let mut written = with_known(&call, |known| spec::create(sent, known)).await?;
+    prepare_image(&call, &mut written, None).await?;
+    let Written { spec, mut warnings, .. } = written;
     let keep_tag = call.version >= CLIENTS_PIN_SINCE;
     let request = pb::CreateServiceRequest { spec: Some(spec), keep_tag, ..Default::default() };
     let created = call.control.create_service(request).await.map_err(spec::in_their_words)?;
@@ -91,9 +92,22 @@ fn made_up_name() -> String {
     format!("service-{:08x}", RandomState::new().hash_one(()) >> 32)
 }
 
-async fn store_login(call: &Call, spec: &ServiceSpec) -> Result<(), Error> {
-    let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
-    registry::store_login(call, container.map_or("", |container| &container.image)).await
+/// Stores the login that came along. A new digest that only says what its tag leads to is stored apart from the name: else
+/// deploy hooks could never look that tag up again.
+async fn prepare_image(
+    call: &Call,
+    written: &mut Written,
+    before: Option<&Service>,
+) -> Result<(), Error> {
+    registry::store_login(call, written.image()).await?;
+    let before = before.and_then(|it| it.spec.as_ref()?.task.as_ref()?.container.as_ref());
+    let is_new = before.is_none_or(|container| container.image != written.image());
+    let Some((name, digest)) = written.pinned_tag().filter(|_| is_new) else { return Ok(()) };
+    let request = pb::ResolveImageRequest { image: name.to_owned(), credentials: None };
+    if call.control.resolve_image(request).await.is_ok_and(|found| found.digest == digest) {
+        written.follow_tag();
+    }
+    Ok(())
 }
 
 async fn update(mut call: Call) -> Result<Reply, Error> {
@@ -119,10 +133,10 @@ async fn update(mut call: Call) -> Result<Reply, Error> {
     let warnings = match call.parameter("rollback").as_deref() {
         None | Some("none") => {
             let sent: Spec = crate::lenient::read(&body?)?;
-            let written =
+            let mut written =
                 with_known(&call, |known| spec::update(sent, &service, call.version, known))
                     .await?;
-            store_login(&call, &written.spec).await?;
+            prepare_image(&call, &mut written, Some(&service)).await?;
             write(&call, &service, written).await?
         }
         Some("previous") => roll_back(&call, &service).await?,

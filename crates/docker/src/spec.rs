@@ -23,7 +23,7 @@ use cluster_pb::types::v1 as pb;
 use serde_json::{Value, json};
 
 pub use self::complete::with_defaults;
-pub use self::show::{image, port};
+pub use self::show::port;
 use self::types::{Labels, Task};
 pub use self::types::{Port, Spec};
 pub use self::write::{Written, create, finish_rollback, in_their_words, update};
@@ -36,7 +36,6 @@ pub const PREVIOUS_LABEL: &str = "cluster.docker-previous";
 /// `docker stack deploy` notes the image of the file here, and keeps the service's while the file has the same.
 const STACK_IMAGE_LABEL: &str = "com.docker.stack.image";
 
-const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 const SECRETS_FOLDER: &str = "/run/secrets/";
 
 /// The objects that a spec can name.

@@ -38,7 +38,6 @@ impl View<'_> {
             "Spec": shown,
             "PreviousSpec": previous,
         });
-        // `json!` would copy these.
         all["Version"] = json!({ "Index": service.version });
         all["Endpoint"] = self.endpoint(service, &shown);
         all["UpdateStatus"] = update_status(service, &shown.name).into();

@@ -67,11 +67,12 @@ fn container(own: &mut pb::ContainerSpec, base: pb::ContainerSpec, new: pb::Cont
     let mut places = mounted(own);
     list(&mut places, &mounted(&base), mounted(&new), Mounted::target, Mounted::adopt);
     let options = own.options.get_or_insert_default();
-    (own.mounts, options.tmpfs) = Default::default();
+    (own.mounts, options.tmpfs, options.docker_socket) = Default::default();
     for place in places {
         match place {
             Mounted::Mount(mount) => own.mounts.push(*mount),
             Mounted::Tmpfs(mount) => options.tmpfs.push(mount),
+            Mounted::Socket(socket) => options.docker_socket = Some(socket),
         }
     }
     // Docker's CLI writes `web` as `web:latest` with every update. The same name without its digest is looked up again.
@@ -90,7 +91,7 @@ pub fn is_same_image(one: &str, other: &str) -> bool {
 
 fn options(own: &mut pb::ContainerOptions, base: pb::ContainerOptions, new: pb::ContainerOptions) {
     take_changed!(own, base, new; sysctls, init, dns, dns_search, dns_options, tty, pids_limit, oom_score_adj);
-    take_changed!(own, base, new; image_check, endpoint_mode, docker_socket);
+    take_changed!(own, base, new; image_check, endpoint_mode);
     set(&mut own.cap_add, &base.cap_add, new.cap_add, String::clone);
     set(&mut own.cap_drop, &base.cap_drop, new.cap_drop, String::clone);
     set(&mut own.groups, &base.groups, new.groups, String::clone);
@@ -116,17 +117,20 @@ fn ports(own: &mut Vec<pb::PortSpec>, base: &[pb::PortSpec], new: Vec<pb::PortSp
     list(own, base, new, |port| (port.published, port.protocol, port.target), |_, _| {});
 }
 
-/// One list for Docker, two for us.
+/// One list for Docker, three for us.
 #[derive(Clone, PartialEq)]
 enum Mounted {
     Mount(Box<pb::Mount>),
     Tmpfs(pb::TmpfsMount),
+    Socket(pb::DockerSocket),
 }
 
 fn mounted(container: &pb::ContainerSpec) -> Vec<Mounted> {
     let tmpfs = container.options.iter().flat_map(|options| &options.tmpfs).cloned();
     let mounts = container.mounts.iter().cloned().map(Box::new);
-    mounts.map(Mounted::Mount).chain(tmpfs.map(Mounted::Tmpfs)).collect()
+    let socket = container.options.as_ref().and_then(|options| options.docker_socket.clone());
+    let all = mounts.map(Mounted::Mount).chain(tmpfs.map(Mounted::Tmpfs));
+    all.chain(socket.map(Mounted::Socket)).collect()
 }
 
 impl Mounted {
@@ -134,6 +138,7 @@ impl Mounted {
         match self {
             Self::Mount(mount) => mount.target.clone(),
             Self::Tmpfs(mount) => mount.target.clone(),
+            Self::Socket(socket) => socket.target.clone(),
         }
     }
 
@@ -187,5 +192,8 @@ fn list<T: Clone + PartialEq, K: Ord>(
         stored.remove(&key(item));
     }
     new.extend(own.iter().filter(|item| stored.contains_key(&key(item))).cloned());
+    // Another order alone would replace the tasks.
+    let places: BTreeMap<K, usize> = own.iter().map(&key).zip(0..).collect();
+    new.sort_by_cached_key(|item| places.get(&key(item)).copied().unwrap_or(usize::MAX));
     *own = new;
 }

@@ -1,5 +1,6 @@
 //! The spec to store for what a client sent.
 
+use cluster_input::image_name;
 use cluster_model::validate;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::Failure;
@@ -13,8 +14,28 @@ use crate::networks;
 pub struct Written {
     pub spec: pb::ServiceSpec,
     pub warnings: Vec<String>,
-    /// The image is the same, but was sent without the digest that it has.
+    /// The managers are to look the image's tag up, also if the image is the same.
     pub looks_up_tag: bool,
+}
+
+impl Written {
+    pub fn image(&self) -> &str {
+        container(&self.spec).map_or("", |container| &container.image)
+    }
+
+    /// Of `NAME:TAG@DIGEST`: the name with its tag, and the digest.
+    pub fn pinned_tag(&self) -> Option<(&str, &str)> {
+        let (name, digest) = self.image().split_once('@')?;
+        image_name::parse(self.image()).ok()?.tag.map(|_| (name, digest))
+    }
+
+    /// Stores tag and digest apart, as `clusterctl` does. Docker's clients see the same.
+    pub fn follow_tag(&mut self) {
+        let container = self.spec.task.get_or_insert_default().container.get_or_insert_default();
+        let Some((name, digest)) = container.image.split_once('@') else { return };
+        container.options.get_or_insert_default().image_digest = Some(digest.to_owned());
+        (container.image, self.looks_up_tag) = (name.to_owned(), true);
+    }
 }
 
 pub fn create(mut sent: Spec, known: &Known<'_>) -> Result<Written, Error> {
@@ -69,10 +90,11 @@ fn change(
     }
     prepare(&mut sent, known)?;
     let (new, mut warnings) = read::service(&sent, known)?;
-    // What was sent earlier may not be readable any more; then the client's words count wherever Docker has a field.
+    // An earlier release may have stored what is refused now. Then all that the client says counts as a change.
     let (base, told) =
         read::service(&super::present(service, known.networks), known).unwrap_or_default();
     warnings.retain(|warning| !told.contains(warning));
+    // The same image, sent without the digest that it has.
     let looks_up_tag = container(&spec).zip(container(&new)).is_some_and(|(own, new)| {
         show::image(own) != own.image && merge::is_same_image(&own.image, &new.image)
     });

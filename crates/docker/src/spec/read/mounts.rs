@@ -1,6 +1,6 @@
 //! Docker's mounts as ours, with the meaning that they have in `clusterctl stack deploy`.
 
-use cluster_compose::stack::slug;
+use cluster_compose::stack::{DOCKER_SOCKETS, slug};
 use cluster_compose::values::amount::bytes;
 use cluster_compose::values::protection::{KEYS, ProtectionChange};
 use cluster_input::quote::shown;
@@ -10,7 +10,6 @@ use cluster_pb::types::v1::mount::Kind;
 
 use super::{Reader, one_of, refuse};
 use crate::error::Error;
-use crate::spec::DOCKER_SOCKETS;
 use crate::spec::types::*;
 
 impl Reader<'_> {

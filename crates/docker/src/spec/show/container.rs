@@ -10,8 +10,8 @@ use cluster_wire::spec::STOP_GRACE_PERIOD_MS;
 
 use super::nanos;
 use crate::ids;
+use crate::spec::SECRETS_FOLDER;
 use crate::spec::types::*;
-use crate::spec::{DOCKER_SOCKETS, SECRETS_FOLDER};
 
 pub fn container(
     container: &pb::ContainerSpec,
@@ -206,7 +206,7 @@ fn tmpfs(mount: &pb::TmpfsMount) -> Mount {
 fn socket(socket: &pb::DockerSocket) -> Mount {
     Mount {
         kind: "bind".into(),
-        source: DOCKER_SOCKETS[0].into(),
+        source: model::DockerSocket::USUAL_TARGET.into(),
         target: socket.target.clone(),
         read_only: socket.read_only,
         ..Default::default()
