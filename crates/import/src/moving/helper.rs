@@ -23,9 +23,9 @@ pub fn architecture() -> &'static str {
     }
 }
 
-/// The name of the image, which no registry has.
+/// The name of the image, which no registry has. One below `localhost` would get a second name on workers.
 pub fn name(application: &str) -> String {
-    format!("localhost/clusterctl-import:{application}")
+    format!("registry.invalid/clusterctl-import:{application}")
 }
 
 /// An archive as `docker save` writes it.
