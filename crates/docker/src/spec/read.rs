@@ -155,6 +155,7 @@ fn placement(placement: &Placement, task: &mut pb::TaskSpec) -> Result<(), Error
     let spreads = placement.preferences.iter().filter_map(|it| it.spread.as_ref());
     // Spreading by a node's id is the same as by its name.
     task.spread_over = spreads
+        .filter(|spread| is_of_nodes(spread))
         .map(|spread| match spread.spread_descriptor.trim() {
             "node.id" => "node.hostname".to_owned(),
             key => key.to_owned(),
@@ -162,6 +163,12 @@ fn placement(placement: &Placement, task: &mut pb::TaskSpec) -> Result<(), Error
         .collect();
     task.max_per_node = placement.max_replicas;
     Ok(())
+}
+
+/// A swarm accepts any other key too, and spreads by none of them.
+fn is_of_nodes(spread: &Spread) -> bool {
+    let key = spread.spread_descriptor.trim().to_ascii_lowercase();
+    key.starts_with("node.") || key.starts_with("engine.")
 }
 
 fn resources(resources: &Resources, task: &mut pb::TaskSpec) -> Result<(), Error> {
@@ -242,6 +249,12 @@ impl Reader<'_> {
             sent.restart_policy.as_ref().map(restart_policy).transpose()?.and_then(present);
         sent.resources.iter().try_for_each(|it| resources(it, &mut task))?;
         sent.placement.iter().try_for_each(|it| placement(it, &mut task))?;
+        let preferences = sent.placement.iter().flat_map(|it| &it.preferences);
+        for spread in preferences.filter_map(|it| it.spread.as_ref()).filter(|it| !is_of_nodes(it))
+        {
+            let preference = format!("the preference `{}`", shown(&spread.spread_descriptor));
+            self.warn(&preference, "nodes have no such key; use node.labels.NAME");
+        }
         let options = task.container.get_or_insert_default().options.get_or_insert_default();
         options.log = sent.log_driver.as_ref().map(|driver| self.log(driver)).transpose()?;
         Ok(task)
