@@ -3,10 +3,12 @@
 mod summary;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cluster_pb::control::v1 as pb;
 use http::HeaderValue;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::call::Call;
 use crate::error::Error;
@@ -23,6 +25,10 @@ routes! {
     GET "/plugins" Discover => no_plugins;
     GET "/system/df" View => disk_usage;
 }
+
+/// Many commands begin with `/info`, so it counts all images only where that is quick, and else those in use.
+const ASKED_WORKERS_MAX: usize = 10;
+const IMAGES_WITHIN: Duration = Duration::from_millis(500);
 
 /// The release of Docker that has our version of the API. Programs compare it to decide what they may ask.
 pub const SERVER_VERSION: &str = "28.5.2+cluster";
@@ -87,7 +93,13 @@ async fn version(_: Call) -> Result<Reply, Error> {
 
 async fn info(call: Call) -> Result<Reply, Error> {
     let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    Ok(reply::ok(summary::info(&objects, &cluster, &call.rights, crate::time::now_ms())))
+    let mut info = summary::info(&objects, &cluster, &call.rights, crate::time::now_ms());
+    if objects.workers.len() <= ASKED_WORKERS_MAX
+        && let Ok(Ok(images)) = timeout(IMAGES_WITHIN, images::all(&call)).await
+    {
+        info["Images"] = images.len().into();
+    }
+    Ok(reply::ok(info))
 }
 
 async fn swarm(call: Call) -> Result<Reply, Error> {
