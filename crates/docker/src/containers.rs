@@ -1,6 +1,7 @@
 //! Tasks as containers. A client sees those of all nodes, as if they ran on one machine.
 
 mod container;
+mod ending;
 mod names;
 #[cfg(test)]
 pub mod samples;
@@ -28,6 +29,8 @@ routes! {
     GET "/containers/{}/json" Discover => inspect;
     GET "/containers/{}/top" View => top::top;
     GET "/containers/{}/stats" View => stats::stats;
+    POST "/containers/{}/wait" Manage => ending::wait;
+    DELETE "/containers/{}" Manage => ending::remove;
 }
 
 async fn list(call: Call) -> Result<Reply, Error> {

@@ -1,5 +1,6 @@
 //! Networks: ours as overlay networks, and the four that every Docker engine of a swarm has.
 
+pub mod prune;
 pub mod spec;
 
 use std::time::Duration;
@@ -21,6 +22,7 @@ routes! {
     GET "/networks" Discover => list;
     GET "/networks/{}" Discover => inspect;
     POST "/networks/create" Manage => create;
+    POST "/networks/prune" Manage => prune::prune;
     DELETE "/networks/{}" Manage => remove;
 }
 

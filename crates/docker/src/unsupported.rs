@@ -28,8 +28,7 @@ refuse! {
         => Error::unsupported("starting and stopping single containers", "`clusterctl service scale` or `clusterctl service restart`");
     POST "/containers/{}/restart" => Error::unsupported("restarting a single container", "`clusterctl service restart`");
     POST "/containers/{}/update", POST "/containers/{}/rename" => Error::unsupported("changing a single container", "`clusterctl service update`");
-    DELETE "/containers/{}", POST "/containers/prune" => Error::unsupported("removing containers, which go with their tasks", "`clusterctl service scale` or `clusterctl service rm`");
-    POST "/containers/{}/wait" => Error::unsupported("waiting for a container", "`clusterctl run`, or `clusterctl events --follow`");
+    POST "/containers/prune" => removing_containers();
     POST "/containers/{}/attach", GET "/containers/{}/attach/ws", POST "/containers/{}/resize"
         => Error::unsupported("attaching to a container", "`clusterctl service logs --follow` or `clusterctl exec`");
     GET "/containers/{}/archive", HEAD "/containers/{}/archive", PUT "/containers/{}/archive", GET "/containers/{}/export", GET "/containers/{}/changes"
@@ -48,11 +47,10 @@ refuse! {
 
     POST "/networks/{}/connect" => Error::unsupported("connecting a single container", "`clusterctl service update --network-add`");
     POST "/networks/{}/disconnect" => Error::unsupported("disconnecting a single container", "`clusterctl service update --network-rm`");
-    POST "/networks/prune" => Error::unsupported("pruning networks", "`clusterctl network rm`");
 
     POST "/volumes/create" => Error::unsupported("creating volumes", "`clusterctl volume create`; `clusterctl stack deploy` and `clusterctl service create` make those that they mount");
     PUT "/volumes/{}" => Error::unsupported("changing volumes", "`clusterctl volume update`");
-    DELETE "/volumes/{}", POST "/volumes/prune" => Error::unsupported("removing volumes", "`clusterctl volume rm`; `clusterctl volume ls --unused` lists the unused ones");
+    POST "/volumes/prune" => removing_volumes();
 
     GET "/plugins/privileges", POST "/plugins/pull", POST "/plugins/create", GET "/plugins/{}/json", DELETE "/plugins/{}",
     POST "/plugins/{}/enable", POST "/plugins/{}/disable", POST "/plugins/{}/upgrade", POST "/plugins/{}/push", POST "/plugins/{}/set"
@@ -63,6 +61,20 @@ refuse! {
 async fn refused(mut call: Call, error: Error) -> Result<Reply, Error> {
     call.skip_body().await;
     Err(error)
+}
+
+pub fn removing_containers() -> Error {
+    Error::unsupported(
+        "removing containers, which go with their tasks",
+        "`clusterctl service scale` or `clusterctl service rm`",
+    )
+}
+
+pub fn removing_volumes() -> Error {
+    Error::unsupported(
+        "removing volumes",
+        "`clusterctl volume rm`; `clusterctl volume ls --unused` lists the unused ones",
+    )
 }
 
 pub fn compose() -> Error {

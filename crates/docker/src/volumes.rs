@@ -16,6 +16,7 @@ use crate::time::moment;
 routes! {
     GET "/volumes" Discover => list;
     GET "/volumes/{}" Discover => inspect;
+    DELETE "/volumes/{}" Manage => remove;
 }
 
 const DRIVER: &str = "local";
@@ -72,6 +73,18 @@ async fn inspect(call: Call) -> Result<Reply, Error> {
         Error::new(StatusCode::NOT_FOUND, format!("get {}: no such volume", call.name))
     })?;
     Ok(reply::ok(shown(volume, &call.rights)))
+}
+
+/// Removes nothing. Scripts that clean up go on when they hear that there is no such volume.
+async fn remove(call: Call) -> Result<Reply, Error> {
+    let is_forced = call.is_set("force");
+    match inspect(call).await {
+        Ok(_) => Err(crate::unsupported::removing_volumes()),
+        Err(error) if is_forced && error.status == StatusCode::NOT_FOUND => {
+            Ok(reply::empty(StatusCode::NO_CONTENT))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 #[cfg(test)]
