@@ -77,6 +77,7 @@ fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {
     thread::scope(|scope| {
         // Packages are fetched and unpacked while crates are built.
         let images = scope.spawn(|| {
+            setup::docker_clients::ensure()?;
             setup::python::moto()?;
             setup::python::otlp()?;
             images::build(&[images::FEW, images::DATABASES].concat())
@@ -93,7 +94,14 @@ fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {
 /// Also what every run leaves out because it takes long.
 fn software(phases: &mut Phases) -> Result<Vec<Program>> {
     phases.run("set-up", || {
-        setup::ensure(&[setup::LAB, setup::DATA, setup::python::TOOLS])?;
+        setup::ensure(&[
+            setup::LAB,
+            setup::TESTS,
+            setup::DATA,
+            setup::DOCKER,
+            setup::python::TOOLS,
+        ])?;
+        setup::docker_clients::ensure()?;
         setup::python::moto()
     })?;
     let mut programs = phases.run("build", || programs::build(false))?;

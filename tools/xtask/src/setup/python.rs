@@ -25,8 +25,8 @@ pub fn otlp() -> Result<PathBuf> {
     ensure("otlp", "opentelemetry-proto==1.46.2")
 }
 
-/// Installs a package unless it is there; answers the Python that has it.
-fn ensure(name: &str, package: &str) -> Result<PathBuf> {
+/// Installs packages, with spaces between them, unless they are there; answers the Python that has them.
+pub(super) fn ensure(name: &str, package: &str) -> Result<PathBuf> {
     let folder = cargo::metadata()?.target_directory.join("tools").join(name);
     let (python, note) = (folder.join("bin/python"), folder.join("installed"));
     if python.exists() && fs::read_to_string(&note).is_ok_and(|had| had == package) {
@@ -34,7 +34,8 @@ fn ensure(name: &str, package: &str) -> Result<PathBuf> {
     }
     cargo::run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&folder))?;
     let options = ["--quiet", "--no-compile", "--disable-pip-version-check"];
-    cargo::run(Command::new(&python).args(["-m", "pip", "install"]).args(options).arg(package))?;
+    let mut pip = Command::new(&python);
+    cargo::run(pip.args(["-m", "pip", "install"]).args(options).args(package.split(' ')))?;
     fs::write(&note, package).with_context(|| format!("writing {}", note.display()))?;
     Ok(python)
 }
