@@ -86,7 +86,8 @@ fn credentials_for(header: Option<&str>, image: &str) -> Option<pb::Credentials>
     login.credentials().filter(|_| is_for_it)
 }
 
-/// As with `clusterctl --with-registry-auth`, the login is for this repository alone, so it replaces none of the registry's.
+/// As with `clusterctl --with-registry-auth`, the login is for this repository alone, so it replaces none of the
+/// registry's.
 pub async fn store_login(call: &Call, image: &str) -> Result<(), Error> {
     if let credentials @ Some(_) = credentials_for(call.header(HEADER), image) {
         call.control
@@ -117,8 +118,8 @@ async fn distribution(call: Call) -> Result<Reply, Error> {
     Ok(reply::ok(json!({ "Descriptor": { "digest": found.digest }, "Platforms": [] })))
 }
 
-/// `docker login` keeps a login on the client's machine only if this succeeds, and `--with-registry-auth` needs it there.
-/// Nothing is stored here, and only a pull could check it.
+/// `docker login` keeps a login on the client's machine only if this succeeds, and `--with-registry-auth` needs it
+/// there. Nothing is stored here, and only a pull could check it.
 async fn auth(mut call: Call) -> Result<Reply, Error> {
     if call.body::<Login>().await?.credentials().is_none() {
         return Err(Error::new(StatusCode::UNAUTHORIZED, "the login has no password and no token"));

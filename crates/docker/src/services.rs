@@ -92,8 +92,8 @@ fn made_up_name() -> String {
     format!("service-{:08x}", RandomState::new().hash_one(()) >> 32)
 }
 
-/// Stores the login that came along. A new digest that only says what its tag leads to is stored apart from the name: else
-/// deploy hooks could never look that tag up again.
+/// Stores the login that came along. A new digest that only says what its tag leads to is stored apart from the name:
+/// else deploy hooks could never look that tag up again.
 async fn prepare_image(
     call: &Call,
     written: &mut Written,

@@ -3,7 +3,8 @@
 //! *Flow.* Out: `show` derives Docker's spec from ours, and `as_sent` restores the client's own words. In: `complete`
 //! fills in what a swarm would, `read` makes ours of it, and `merge` applies only what the client changed.
 //!
-//! *Guarantees.* A spec that is posted back as it was read replaces no task. What Docker has no field for is never lost.
+//! *Guarantees.* A spec that is posted back as it was read replaces no task. What Docker has no field for is never
+//! lost.
 
 mod as_sent;
 mod complete;

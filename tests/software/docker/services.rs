@@ -137,7 +137,8 @@ fn a_stack_of_a_private_registry_keeps_its_tasks_and_what_clusterctl_gave_it() {
     assert_eq!(image(&api.get("/services/shop_web")["Spec"]), format!("{REGISTRY}/library/web:1"));
 
     cluster.good(&words(
-        "service update --detach --priority 70 --route-add shop.test,tls=off --label-add cluster.docker-api=view shop_web",
+        "service update --detach --priority 70 --route-add shop.test,tls=off \
+         --label-add cluster.docker-api=view shop_web",
     ));
     let ours = || {
         let service = cluster.json(&words("service inspect shop_web"));

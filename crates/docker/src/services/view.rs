@@ -60,7 +60,10 @@ impl View<'_> {
         };
         let ports: Vec<Port> = ports.map(spec::port).map(named).collect();
         let addresses = service.addresses.iter().filter(|_| asked.mode != "dnsrr");
-        let address = |it: &NetworkAddress| json!({ "Addr": spec::cidr(it, self.networks), "NetworkID": it.network_id });
+        let address = |it: &NetworkAddress| {
+            let address = spec::cidr(it, self.networks);
+            json!({ "Addr": address, "NetworkID": it.network_id })
+        };
         let addresses: Vec<Value> = addresses.map(address).collect();
         json!({
             "Spec": asked,

@@ -1,7 +1,7 @@
 //! Lets a spec come back as it was sent, although only ours is stored.
 //!
-//! A label of the service has, for each field that was sent otherwise than we would show it, a patch and a hash of what we
-//! would show. When `clusterctl` or a rollback changes that field, its patch lapses and the others stay.
+//! A label of the service has, for each field that was sent otherwise than we would show it, a patch and a hash of what
+//! we would show. When `clusterctl` or a rollback changes that field, its patch lapses and the others stay.
 
 use std::collections::BTreeMap;
 

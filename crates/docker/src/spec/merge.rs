@@ -1,8 +1,8 @@
 //! Applies what a client changed to the stored spec, and nothing else.
 //!
-//! There are three specs: `own` is stored, `base` is what Docker's view of it reads as, `new` is what the client sent. A
-//! field in which `new` equals `base` keeps its stored value. So all that Docker cannot see survives, and a spec that is
-//! posted back replaces no task.
+//! There are three specs: `own` is stored, `base` is what Docker's view of it reads as, `new` is what the client sent.
+//! A field in which `new` equals `base` keeps its stored value. So all that Docker cannot see survives, and a spec that
+//! is posted back replaces no task.
 
 use std::collections::BTreeMap;
 

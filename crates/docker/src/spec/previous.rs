@@ -1,9 +1,9 @@
 //! `PreviousSpec`: the whole spec before the last update.
 //!
-//! Our revisions have the task alone, and an update that leaves the task makes none. Programs compare both specs to learn
-//! whether their update changed anything, and `docker service rollback` after `scale` must not bring back an older image.
-//! So a label says what the last update through this API changed beside the task. It lapses when `clusterctl` changes the
-//! service.
+//! Our revisions have the task alone, and an update that leaves the task makes none. Programs compare both specs to
+//! learn whether their update changed anything, and `docker service rollback` after `scale` must not bring back an
+//! older image. So a label says what the last update through this API changed beside the task. It lapses when
+//! `clusterctl` changes the service.
 
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::types::v1 as pb;

@@ -64,8 +64,8 @@ pub fn update(
     change(sent, service, service, known)
 }
 
-/// Our rollback takes the task back; this is the update that does the rest. `was` is the service before both, and `wanted`
-/// its previous spec. None if nothing is left to do.
+/// Our rollback takes the task back; this is the update that does the rest. `was` is the service before both, and
+/// `wanted` its previous spec. None if nothing is left to do.
 pub fn finish_rollback(
     wanted: Spec,
     was: &pb::Service,
