@@ -392,6 +392,10 @@ impl Runtime for EmbeddedRuntime {
         self.read_counters().await
     }
 
+    async fn processes(&self, id: &ContainerId) -> Result<Vec<crate::Process>> {
+        self.read_processes(id).await
+    }
+
     async fn update(&self, id: &ContainerId, limits: &Limits) -> Result<()> {
         self.set_limits(id, limits).await
     }

@@ -38,7 +38,7 @@ pub use logs::{LogLine, LogQuery, LogStream, OutputStream};
 pub use observe::{
     Caps, Created, Event, EventStream, Exit, ExitSource, Observed, Started, State, Stats,
 };
-pub use process::boot_id;
+pub use process::{Process, boot_id};
 pub use runtime::Runtime;
 pub use shim::{Backend, cdi::kinds as device_kinds};
 pub use simulated::{ExecAnswer, Script, SimulatedRuntime};

@@ -10,6 +10,7 @@ use crate::error::Result;
 use crate::exec::{ExecSession, ExecSpec};
 use crate::logs::{LogFiles, LogQuery, LogStream};
 use crate::observe::{Caps, Created, EventStream, Exit, Observed, Started, State, Stats};
+use crate::process::Process;
 use crate::spec::{ContainerId, ContainerSpec, Limits, Signal};
 
 /// Runs containers on this node.
@@ -81,6 +82,11 @@ pub trait Runtime: Send + Sync {
 
     /// What the kernel has counted of each running container. Cheap enough to be asked every few seconds.
     async fn counters(&self) -> Result<Vec<Counters>>;
+
+    /// The processes of a running container, by id; of very many the first. None if this runtime runs no real ones.
+    async fn processes(&self, _id: &ContainerId) -> Result<Vec<Process>> {
+        Ok(Vec::new())
+    }
 
     /// Changes the limits of a live container; fields that are `None` stay as they are.
     async fn update(&self, id: &ContainerId, limits: &Limits) -> Result<()>;

@@ -1,4 +1,4 @@
-//! What is done with the cgroups of containers that live: reading usage, changing limits, freezing.
+//! What is done with the cgroups of containers that live: reading usage and processes, changing limits, freezing.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use crate::embedded::entry::{Entry, Phase};
 use crate::embedded::{EmbeddedRuntime, blocking, control, unexpected, wrong_state};
 use crate::error::{Error, Result};
 use crate::observe::{Observed, State, Stats};
+use crate::process::{self, Process};
 use crate::shim::protocol::{Reply, Request};
 use crate::spec::{ContainerId, Limits};
 
@@ -56,6 +57,14 @@ impl EmbeddedRuntime {
                 .collect())
         })
         .await
+    }
+
+    pub(super) async fn read_processes(&self, id: &ContainerId) -> Result<Vec<Process>> {
+        if !matches!(self.entry(id)?.phase(), Phase::Known(State::Running)) {
+            return Err(wrong_state(id, "not running", "list its processes"));
+        }
+        let cgroup = self.inner.hierarchies.at(self.inner.cgroup_path(id));
+        blocking("read processes", move || Ok(process::describe(&cgroup.processes()))).await
     }
 
     pub(super) async fn set_limits(&self, id: &ContainerId, limits: &Limits) -> Result<()> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use cluster_daemon::OnError;
 use cluster_identity::{Peer, Role};
 use cluster_model::event::{Event, Happened, Kind};
+use cluster_model::understanding::KNOWS_DOCKER;
 use cluster_model::{Observed, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::copy_files::Action;
@@ -50,7 +51,7 @@ pub(super) async fn start(
         Some(toolbox) => ("toolbox.args", &toolbox.args),
         None => ("args", &start.args),
     };
-    let needs_no_args = start.copy.is_some() || start.own_command || start.try_name.is_some();
+    let needs_no_args = start.copy.is_some() || start.own_command || only_looks(&start);
     if !needs_no_args && args.first().is_none_or(String::is_empty) {
         let message = format!("field `start.{field}`: names no program");
         return Err(Failure::new(Code::InvalidField, message));
@@ -58,6 +59,12 @@ pub(super) async fn start(
     let read = tokio::time::timeout(READ_MAX, context.read(false)).await;
     let view = read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());
     let task = find(&view.state, &start.target)?;
+    let node = task.node.and_then(|id| view.state.node(id)).filter(|_| start.list_processes);
+    if let Some(older) = node.filter(|node| node.description.understands() < KNOWS_DOCKER) {
+        let message =
+            format!("worker {} is of an older release, which lists no processes", older.name);
+        return Err(Failure::new(Code::OlderWorker, message));
+    }
     let place = context.dispatch.execs.place()?;
     let command = shown(&start);
     let command: String = command.chars().take(COMMAND_SHOWN).collect();
@@ -90,12 +97,17 @@ pub(super) async fn start(
     Ok(ReceiverStream::new(receiver))
 }
 
+/// The worker answers by itself, and nothing runs in the task.
+fn only_looks(start: &pb::ExecStart) -> bool {
+    start.try_name.is_some() || start.list_processes
+}
+
 /// The command is left out: its arguments may hold secrets, and events reach more people than the log.
 fn access(start: &pb::ExecStart) -> Option<Happened> {
     match start.copy.as_ref().map(|copy| &copy.action) {
         Some(Some(Action::Pack(_) | Action::Unpack(_))) => Some(Happened::Copied),
         Some(_) => None,
-        None => start.try_name.is_none().then_some(Happened::Exec),
+        None => (!only_looks(start)).then_some(Happened::Exec),
     }
 }
 
@@ -103,6 +115,9 @@ fn access(start: &pb::ExecStart) -> Option<Happened> {
 fn shown(start: &pb::ExecStart) -> String {
     if let Some(wanted) = &start.try_name {
         return format!("look up {}", wanted.name);
+    }
+    if start.list_processes {
+        return "list the processes".to_owned();
     }
     match (&start.copy, &start.toolbox) {
         (Some(copy), _) => copying(copy),
