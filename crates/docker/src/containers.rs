@@ -23,6 +23,7 @@ use crate::time::now_ms;
 
 pub use container::{Container, Health, State, protocol};
 pub use stats::Meters;
+pub use view::summary;
 
 routes! {
     GET "/containers/json" Discover => list;

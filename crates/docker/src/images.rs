@@ -21,6 +21,9 @@ routes! {
     GET "/images/{}/json" Discover => inspect;
 }
 
+/// Go's zero time in seconds, for which the CLI shows no age.
+const NEVER: i64 = -62_135_596_800;
+
 #[derive(Debug, Default)]
 pub struct Image {
     digest: String,
@@ -113,7 +116,7 @@ impl Image {
             "ParentId": "",
             "RepoTags": self.tags,
             "RepoDigests": self.digests(),
-            "Created": 0,
+            "Created": NEVER,
             "Size": self.size_bytes,
             "VirtualSize": self.size_bytes,
             "SharedSize": 0,

@@ -14,7 +14,7 @@ use crate::call::Call;
 use crate::error::Error;
 use crate::reply::{self, Reply};
 use crate::route::{OLDEST_VERSION, VERSION, routes};
-use crate::{images, volumes};
+use crate::{containers, images, volumes};
 
 routes! {
     GET "/_ping" Discover => ping;
@@ -105,7 +105,7 @@ async fn info(call: Call) -> Result<Reply, Error> {
 async fn swarm(call: Call) -> Result<Reply, Error> {
     let mut swarm = summary::swarm(&*call.engine.lists.cluster().await?);
     // `docker swarm join-token` prints whatever stands here.
-    let instead = |role| format!("(not supported: use `clusterctl cluster token {role}`)");
+    let instead = |role| format!("(not supported: use clusterctl cluster token {role})");
     swarm["JoinTokens"] = json!({ "Worker": instead("worker"), "Manager": instead("manager") });
     Ok(reply::ok(swarm))
 }
@@ -120,10 +120,13 @@ async fn disk_usage(call: Call) -> Result<Reply, Error> {
     let (images, volumes) = tokio::join!(images::all(&call), call.control.list_volumes(request));
     let (images, volumes, objects) = (images?, volumes?.volumes, call.objects().await?);
     let volumes = volumes.iter().map(|volume| volumes::with_usage(volume, &call.rights));
+    let (networks, now_ms) = (call.engine.lists.networks().await?, crate::time::now_ms());
+    let containers = containers::all(&objects, &call.rights);
+    let containers = containers.map(|it| containers::summary(&it, &networks, now_ms));
     Ok(reply::ok(json!({
         "LayersSize": images.iter().map(|image| image.size_bytes).sum::<u64>(),
         "Images": images.iter().map(|image| image.listed(&objects)).collect::<Value>(),
-        "Containers": [],
+        "Containers": containers.collect::<Value>(),
         "Volumes": volumes.collect::<Value>(),
         "BuildCache": [],
     })))

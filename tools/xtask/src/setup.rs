@@ -134,6 +134,7 @@ pub const MONITORING: &[Tool] = &[
 /// Docker itself: what users move in from, what our answers are compared with, and its clients.
 pub const DOCKER: &[Tool] = &[
     Tool { program: "dockerd", package: "docker.io", purpose: "a Swarm to move in from" },
+    Tool { program: "ps", package: "procps", purpose: "dockerd lists processes with it" },
     Tool {
         program: "/usr/bin/docker-compose",
         package: "docker-compose",

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::{PRODUCT, SERVER_VERSION, kernel_arch, plugins_by_kind};
 use crate::access::Rights;
+use crate::containers;
 use crate::mirror::Objects;
 use crate::nodes::{self, Machine};
 use crate::time::{moment, nanos};
@@ -42,11 +43,10 @@ pub fn info(
     let seen: Vec<_> = seen.filter_map(|machine| machine.description()).collect();
     let capacities = || seen.iter().filter_map(|known| known.capacity);
     let arch = own.and_then(Machine::description).or(seen.first().copied());
-    let started = objects.tasks.values().filter(|task| task.started_at_ms > 0);
-    let started: Vec<_> = started.filter(|task| rights.sees_containers_of(&task.node_id)).collect();
-    let running = started.iter().filter(|task| task.observed_state == "running").count();
+    let containers: Vec<_> = containers::all(objects, rights).collect();
+    let running = containers.iter().filter(|container| container.is_running()).count();
     // Those that containers use: for all of them, each worker would have to be asked.
-    let images: BTreeSet<&str> = started.iter().map(|task| task.image.as_str()).collect();
+    let images: BTreeSet<&str> = containers.iter().map(|it| it.task.image.as_str()).collect();
     let labels = own.into_iter().flat_map(Machine::engine_labels);
     let mut info = json!({
         "ID": rights.node_id.as_ref().unwrap_or(&cluster.id),
@@ -58,10 +58,10 @@ pub fn info(
         "Architecture": kernel_arch(arch.map_or(std::env::consts::ARCH, |known| &known.arch)),
         "NCPU": capacities().map(|it| it.cpu_nanos).sum::<u64>().div_ceil(NANOS_PER_CORE),
         "MemTotal": capacities().map(|it| it.memory_bytes).sum::<u64>(),
-        "Containers": started.len(),
+        "Containers": containers.len(),
         "ContainersRunning": running,
         "ContainersPaused": 0,
-        "ContainersStopped": started.len() - running,
+        "ContainersStopped": containers.len() - running,
         "Images": images.len(),
         "SystemTime": moment(now_ms),
         "Swarm": membership(&machines, own, cluster),
