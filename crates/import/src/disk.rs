@@ -1,5 +1,5 @@
 //! How much a volume holds, where its folder can be seen. Docker tells only for all volumes at once, which takes minutes
-//! on large ones, and never the last write.
+//! on large ones, and never the last write. Also which files were written.
 
 use std::fs;
 use std::time::SystemTime;
@@ -42,4 +42,11 @@ pub fn contents(holder: &Holder) -> Option<Contents> {
         }
     }
     Some(found)
+}
+
+/// Whether it is a file that has changed since a time, as Docker writes times.
+pub fn is_file_written_since(path: &str, time: &str) -> bool {
+    let changed =
+        fs::metadata(path).ok().filter(fs::Metadata::is_file).and_then(|it| it.modified().ok());
+    changed.zip(humantime::parse_rfc3339(time).ok()).is_some_and(|(changed, time)| changed > time)
 }

@@ -4,6 +4,7 @@
 //! What Compose has a key for is written even if the cluster does not honour it: reading the file again reports that.
 
 mod container;
+pub mod daemon;
 mod deploy;
 mod host;
 mod images;
@@ -12,6 +13,7 @@ mod networks;
 mod process;
 mod secrets;
 mod service;
+pub mod subnets;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +71,7 @@ impl Draft {
             services.put(&replicas[0].key, service);
         }
         writer.remark_on_unused();
+        daemon::remark(&mut writer);
         let mut root = block();
         if writer.application.kind.is_of_swarm() {
             root.text("version", VERSION);

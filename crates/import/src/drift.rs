@@ -49,7 +49,7 @@ pub fn remarks(
         else {
             continue;
         };
-        let image = docker.image(text(&member.json["Image"]));
+        let image = docker.image_of(&member.json);
         let mut keys = differences(&Effective::of(is, image), &Effective::of(wanted, image));
         let has =
             |side: Side<'_>, key: &str| find(side.root, &["services", &member.key, key]).is_some();

@@ -15,6 +15,11 @@ impl Fields {
         Self { value: value.clone(), path: path.to_owned() }
     }
 
+    /// All that is not taken yet.
+    pub fn whole(&self) -> &Value {
+        &self.value
+    }
+
     /// Looks without taking. Paths have dots: `Resources.Limits.Pids`.
     pub fn peek(&self, path: &str) -> &Value {
         path.split('.').fold(&self.value, |value, key| &value[key])

@@ -28,6 +28,8 @@ mod tree;
 
 pub use application::{Application, Finding, Holder, Image, Kind, Member, Object, Volume, Weight};
 pub use draft::Draft;
+pub use draft::daemon::shifts_owners;
+pub use draft::subnets::carried_subnets;
 pub use group::applications;
 pub use review::Review;
 pub use snapshot::{Snapshot, Swarm};

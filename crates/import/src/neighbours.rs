@@ -2,12 +2,13 @@
 //! now, so an edit that cuts a tie ends its finding.
 
 use cluster_compose::Node;
-use cluster_compose::stack::{ExternalKind, Stack};
+use cluster_compose::stack::{ExternalKind, Stack, StackService};
 
 use crate::draft::Remark;
-use crate::fields::text;
+use crate::fields::{items, text};
+use crate::moving::additions::container;
 use crate::tree::{entries, find};
-use crate::{Application, Holder, Snapshot, Volume, Weight, disk};
+use crate::{Application, Holder, Member, Snapshot, Volume, Weight, disk};
 
 pub const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
@@ -58,6 +59,7 @@ pub fn remarks(
 pub fn remarks_on_stack(application: &Application, root: &Node, stack: &Stack) -> Vec<Remark> {
     let mut remarks = Vec::new();
     for member in &stack.services {
+        remarks.extend(on_written_files(application, member));
         let mounts = find(root, &["services", &member.key, "volumes"]).and_then(Node::list);
         for mount in mounts.unwrap_or_default().iter().filter_map(Node::map) {
             if mount.text("source").is_some_and(|source| SOCKETS.contains(&source)) {
@@ -86,6 +88,32 @@ pub fn remarks_on_stack(application: &Application, root: &Node, stack: &Stack) -
                 network.name
             );
             remarks.push(Remark::blocking(&["networks", &key], text));
+        }
+    }
+    remarks
+}
+
+/// A file that is mounted by itself, such as `./app.db`, becomes a copy that ends with its container.
+fn on_written_files(application: &Application, service: &StackService) -> Vec<Remark> {
+    let options = container(service).and_then(|it| it.options.as_ref());
+    let mut remarks = Vec::new();
+    for file in options.iter().flat_map(|it| &it.files).filter(|file| file.writable) {
+        let is_written = |member: &Member| {
+            let started = text(&member.json["State"]["StartedAt"]);
+            items(&member.json["Mounts"]).iter().any(|mount| {
+                mount["Destination"] == file.target
+                    && mount["RW"] == true
+                    && disk::is_file_written_since(text(&mount["Source"]), started)
+            })
+        };
+        if application.members.iter().filter(|it| it.key == service.key).any(is_written) {
+            let text = format!(
+                "{} was written while the container ran, and here such writes would end with the container; mount \
+                 the folder around it, or add `:ro` if the program only reads it",
+                file.target
+            );
+            remarks
+                .push(Remark::blocking(&["services", &service.key, "volumes", &file.target], text));
         }
     }
     remarks

@@ -151,6 +151,14 @@ impl Snapshot {
         })
     }
 
+    /// With containerd's store, a build drops the image that a container runs. Then its name leads to the one that moves.
+    pub(crate) fn image_of(&self, container: &Value) -> &Value {
+        match self.image(text(&container["Image"])) {
+            Value::Null => self.image(text(&container["Config"]["Image"])),
+            image => image,
+        }
+    }
+
     /// `Null` if this machine lacks it.
     pub(crate) fn image(&self, name: &str) -> &Value {
         self.images.get(name).unwrap_or(&Value::Null)

@@ -1,6 +1,7 @@
 //! The way from Docker's JSON to findings, without Docker.
 
 mod containers;
+mod daemons;
 mod engine;
 mod files;
 mod services;

@@ -71,7 +71,11 @@ pub fn write(writer: &mut Writer<'_>, replicas: &[Member]) -> Node {
 }
 
 fn one(writer: &mut Writer<'_>, member: &Member) -> Block {
-    let image = writer.docker.image(text(&member.json["Image"]));
+    let image = writer.docker.image_of(&member.json);
+    if !image.is_null() && image["Id"] != member.json["Image"] {
+        let text = "Docker no longer has the image that the container runs; the one that has its name now moves";
+        writer.remark(Weight::Difference, &["image"], text);
+    }
     let mut config = Fields::new("Config", &member.json["Config"]);
     let mut host = Fields::new("HostConfig", &member.json["HostConfig"]);
     let mut service = block();

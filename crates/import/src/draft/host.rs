@@ -105,6 +105,7 @@ fn skip_defaults(info: &Value, host: &mut Fields) {
     host.skip_default("MemorySwappiness", -1);
     host.skip_default("RestartPolicy.Name", "no");
     host.skip_default("Runtime", "runc");
+    host.skip_default("Runtime", "io.containerd.runc.v2");
     host.skip_default("ShmSize", SHM_SIZE_DEFAULT);
     let memory = host.peek("Memory").as_i64().unwrap_or(0);
     host.skip_default("MemorySwap", memory.saturating_mul(2));

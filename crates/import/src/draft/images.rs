@@ -53,6 +53,13 @@ pub fn of_container(writer: &mut Writer<'_>, name: &str, image: &Value) -> Strin
         let text = format!("{name} is no longer the image that the container runs");
         match exact.contains('@') {
             true => writer.remark(Weight::Note, &["image"], text),
+            // A later release may convert the data, after which the old one cannot read it.
+            false if writer.docker.image(name).is_object() => {
+                let text = format!(
+                    "{text}, and `--go` takes the later one; `docker tag {id} {name}` keeps this one"
+                );
+                writer.remark(Weight::NeedsYou, &["image"], text);
+            }
             false => writer.remark(Weight::Difference, &["image"], text),
         }
     } else if is_id(name) {

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use cluster_compose::Node;
 use serde_json::Value;
 
-use super::{Writer, own_labels};
+use super::{Writer, own_labels, subnets};
 use crate::fields::{Fields, items, keys, text};
 use crate::tree::{Block, block};
 use crate::{Member, Object, Weight};
@@ -164,6 +164,7 @@ fn key(writer: &mut Writer<'_>, network: &Value) -> String {
                 json,
             });
         }
+        subnets::remark_on_addresses(writer, key, network);
         match is_external {
             true => block().text("name", name).flag("external", true).done(),
             false => declare(writer, key, network),
@@ -179,19 +180,21 @@ fn declare(writer: &mut Writer<'_>, key: &str, network: &Value) -> Node {
         if writer.application.kind.is_of_swarm() { "overlay" } else { "bridge" },
     );
     fields.skip_default("IPAM.Driver", "default");
-    if fields.take("EnableIPv4") == false {
+    // Docker 28.0 to 28.2 say so of every overlay network, though all have IPv4.
+    if fields.take("EnableIPv4") == false && network["Driver"] != "overlay" {
         let text = "has no IPv4 on Docker; here it has";
         writer.remarks.push(super::Remark::new(Weight::Difference, &["networks", key], text));
     }
     let mut options = fields.pairs("Options");
     options.retain(|(key, _)| !OPTIONS_OF_DOCKER.contains(&key.as_str()));
     let subnets = fields.each("IPAM.Config", |config| {
+        let (info, whole) = (&writer.docker.info, config.whole());
+        let is_wanted = subnets::is_carried(info, writer.application, network, whole);
         let subnet = config.text("Subnet");
         if let Some((start, _)) = subnet.split_once('/') {
             let first = start.parse::<Ipv4Addr>().map(|start| Ipv4Addr::from(start.to_bits() | 1));
             config.skip_default("Gateway", first.map_or(format!("{start}1"), |it| it.to_string()));
         }
-        let is_wanted = !is_of_pool(writer, &subnet) || is_relied_on(writer, network, &subnet);
         is_wanted.then(|| block().text("subnet", subnet).done())
     });
     let mut declared = block();
@@ -206,40 +209,4 @@ fn declare(writer: &mut Writer<'_>, key: &str, network: &Value) -> Node {
         .pairs("labels", own_labels(fields.pairs("Labels")));
     writer.remark_on_rest(&["networks", key], fields);
     declared.done()
-}
-
-/// Docker does not record who chose a subnet. One that looks like its own choice is left to the cluster.
-fn is_of_pool(writer: &Writer<'_>, subnet: &str) -> bool {
-    let parse = |text: &str| {
-        let (start, bits) = text.split_once('/')?;
-        Some((start.parse::<Ipv4Addr>().ok()?.to_bits(), bits.parse::<u32>().ok()?))
-    };
-    let Some((start, bits)) = parse(subnet) else { return false };
-    let info = &writer.docker.info;
-    let swarm = &info["Swarm"]["Cluster"];
-    let of_swarm = items(&swarm["DefaultAddrPool"])
-        .iter()
-        .map(|pool| (text(pool), swarm["SubnetSize"].as_u64()));
-    let of_daemon = items(&info["DefaultAddressPools"])
-        .iter()
-        .map(|pool| (text(&pool["Base"]), pool["Size"].as_u64()));
-    let usual =
-        [("10.0.0.0/8", Some(24)), ("172.16.0.0/12", Some(16)), ("192.168.0.0/16", Some(20))];
-    of_swarm.chain(of_daemon).chain(usual).any(|(pool, size)| {
-        parse(pool).is_some_and(|(first, pool_bits)| {
-            // It hands them out in order, and few have more than 256 networks.
-            let reach = 1_u64 << 32_u32.saturating_sub(pool_bits.max(bits.saturating_sub(8)));
-            size == Some(bits.into())
-                && start.checked_sub(first).is_some_and(|by| u64::from(by) < reach)
-        })
-    })
-}
-
-/// A container has a fixed address in it, or a setting names it, as lists of trusted proxies do.
-fn is_relied_on(writer: &Writer<'_>, network: &Value, subnet: &str) -> bool {
-    writer.application.members.iter().any(|Member { json, .. }| {
-        let fixed = &json["NetworkSettings"]["Networks"][text(&network["Name"])]["IPAMConfig"];
-        !text(&fixed["IPv4Address"]).is_empty()
-            || [&json["Spec"], &json["Config"]].iter().any(|it| it.to_string().contains(subnet))
-    })
 }

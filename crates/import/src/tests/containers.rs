@@ -147,3 +147,26 @@ fn a_project_keeps_its_files_and_is_compared_with_them() {
     assert!(finding(&blog, "OF_A_SHELL is not set").0.blocks);
     assert_eq!(blog.findings.len(), 5, "{:#?}", blog.findings);
 }
+
+#[test]
+fn a_single_file_that_the_container_writes_blocks_the_move() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, data) =
+        (folder.path().join("blog/docker-compose.yml"), folder.path().join("blog/app.db"));
+    fs::create_dir(file.parent().unwrap()).unwrap();
+    fs::write(&data, "rows").unwrap();
+    for (mode, started, blocks) in
+        [("rw", "2020", true), ("ro", "2020", false), ("rw", "2999", false)]
+    {
+        let text =
+            format!("services:\n  db:\n    image: web:1\n    volumes: [./app.db:/app.db:{mode}]\n");
+        fs::write(&file, text).unwrap();
+        let more = json!({
+            "State": {"StartedAt": format!("{started}-01-01T00:00:00.123456789Z")},
+            "Mounts": [{"Type": "bind", "Source": data, "Destination": "/app.db", "RW": true}],
+        });
+        let docker = with_blog(vec![of_blog(folder.path(), "db", 1, more)]);
+        let blog = import(&docker, "blog", &folder.path().join("import"));
+        assert_eq!(blog.findings.iter().any(|it| it.blocks), blocks, "{:#?}", blog.findings);
+    }
+}
