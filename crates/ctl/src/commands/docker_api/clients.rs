@@ -86,10 +86,17 @@ fn failure(error: Error) -> Failure {
     Failure::new(code, message)
 }
 
-fn streamed<T: Send + 'static>(responses: Streaming<T>) -> Streamed<T> {
-    let broke = |status: tonic::Status| match Error::from_status(&status) {
-        Error { code: None, .. } => Failure::new(Code::Stopping, "the manager's connection broke"),
-        error => failure(error),
+/// A stream keeps its client to itself. A few that nobody reads, as behind `docker logs | less`, fill the window of their
+/// connection, and would hold up all else on it.
+fn streamed<T: Send + 'static>(client: Client, responses: Streaming<T>) -> Streamed<T> {
+    let broke = move |status: tonic::Status| {
+        let _held = &client;
+        match Error::from_status(&status) {
+            Error { code: None, .. } => {
+                Failure::new(Code::Stopping, "the manager's connection broke")
+            }
+            error => failure(error),
+        }
     };
     responses.map_err(broke).boxed()
 }
@@ -111,7 +118,7 @@ macro_rules! implement {
                 let mut borrowed = self.borrow().await?;
                 let done = borrowed.client.watch(request).await;
                 let done = done.and_then(|responses| check(&borrowed.client).map(|()| responses));
-                self.give_back(borrowed, done).map(streamed)
+                Ok(streamed(borrowed.client, done.map_err(failure)?))
             }
 
             async fn logs(
@@ -120,7 +127,7 @@ macro_rules! implement {
             ) -> Result<Streamed<pb::LogsResponse>, Failure> {
                 let mut borrowed = self.borrow().await?;
                 let done = borrowed.client.logs(request).await;
-                self.give_back(borrowed, done).map(streamed)
+                Ok(streamed(borrowed.client, done.map_err(failure)?))
             }
 
             async fn exec(
@@ -129,7 +136,8 @@ macro_rules! implement {
             ) -> Result<(mpsc::Sender<pb::ExecRequest>, Streamed<pb::ExecResponse>), Failure> {
                 let mut borrowed = self.borrow().await?;
                 let done = borrowed.client.exec(start).await;
-                self.give_back(borrowed, done).map(|(input, output)| (input, streamed(output)))
+                let (input, output) = done.map_err(failure)?;
+                Ok((input, streamed(borrowed.client, output)))
             }
         }
     };
