@@ -85,6 +85,21 @@ impl Rights {
         !self.is_local || self.node_id.as_deref() == Some(node_id)
     }
 
+    /// The node whose containers are all that the caller sees.
+    pub fn only_node(&self) -> Option<&str> {
+        self.node_id.as_deref().filter(|_| self.is_local)
+    }
+
+    /// The message of a task or rollout as the caller may see it. After the exit code of a failed check stands what that
+    /// printed, which can hold the values of variables.
+    pub fn message<'a>(&self, message: &'a str) -> &'a str {
+        let ends = ["exit code ", "killed by signal "].into_iter().filter_map(|words| {
+            let start = message.find(words)?;
+            Some(start + message[start..].find(": ")?)
+        });
+        ends.min().filter(|_| self.scope == Scope::Discover).map_or(message, |end| &message[..end])
+    }
+
     /// `KEY=VALUE` as the caller may see it.
     pub fn variable(&self, variable: &str) -> String {
         match variable.split_once('=') {

@@ -10,6 +10,7 @@ mod stats;
 mod top;
 mod view;
 
+use cluster_pb::types::v1::Task;
 use http::StatusCode;
 
 use crate::access::Rights;
@@ -43,8 +44,12 @@ async fn list(call: Call) -> Result<Reply, Error> {
     let networks = call.engine.lists.networks().await?;
     let with_stopped = call.is_set("all") || limit.is_some();
     let selected = select::select(&objects, &networks, &call.rights, &filters, with_stopped)?;
-    let (shown, now_ms) = (selected.iter().take(limit.unwrap_or(usize::MAX)), now_ms());
-    Ok(reply::list(shown.map(|container| view::summary(container, &networks, now_ms))))
+    let shown = selected.iter().take(limit.unwrap_or(usize::MAX));
+    let (ids, now_ms): (Vec<_>, _) = (shown.map(|it| it.task.id.clone()).collect(), now_ms());
+    Ok(reply::long_list(ids, move |ids| {
+        let containers = ids.iter().map(|id| Container::of(&objects, &objects.tasks[id]));
+        containers.map(|container| view::summary(&container, &networks, now_ms)).collect()
+    }))
 }
 
 async fn inspect(call: Call) -> Result<Reply, Error> {
@@ -56,7 +61,15 @@ async fn inspect(call: Call) -> Result<Reply, Error> {
 
 /// Those that the caller may see, stopped ones included.
 pub fn all<'a>(objects: &'a Objects, rights: &Rights) -> impl Iterator<Item = Container<'a>> {
-    let tasks = objects.tasks.values().filter(|task| rights.sees_containers_of(&task.node_id));
+    those(objects, rights, |_| true)
+}
+
+fn those<'a>(
+    objects: &'a Objects,
+    rights: &Rights,
+    fits: impl Fn(&Task) -> bool,
+) -> impl Iterator<Item = Container<'a>> {
+    let tasks = objects.tasks_seen(rights).filter(move |task| fits(task));
     tasks.map(|task| Container::of(objects, task)).filter(Container::exists)
 }
 
@@ -81,13 +94,17 @@ pub fn find<'a>(
         return Ok(found);
     }
     // Not a host name that a spec gives: it is often that of a service or node, which `docker inspect` would then miss.
-    let hosts =
-        all(objects, rights).filter(|it| it.spec.hostname.is_none() && it.hostname() == name);
+    let slot = name.rsplit_once('-').and_then(|(_, slot)| slot.parse::<u32>().ok());
+    let hosts = slot.into_iter().flat_map(|slot| those(objects, rights, move |it| it.slot == slot));
+    let hosts = hosts.filter(|it| it.spec.hostname.is_none() && it.hostname() == name);
     if let Some(found) = hosts.max_by_key(|it| (it.is_running(), it.task.created_at_ms)) {
         return Ok(found);
     }
     let is_id = !name.is_empty() && name.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let mut found = all(objects, rights).filter(|it| is_id && it.id().starts_with(name));
+    let is_short_id = is_id && ids::task_of_container(name).is_none();
+    let found =
+        is_short_id.then(|| those(objects, rights, |it| ids::container_begins(&it.id, name)));
+    let mut found = found.into_iter().flatten();
     match (found.next(), found.next()) {
         (Some(only), None) => Ok(only),
         (None, _) => Err(Error::new(StatusCode::NOT_FOUND, format!("No such container: {wanted}"))),
@@ -111,8 +128,6 @@ pub fn find_running<'a>(
 
 #[cfg(test)]
 mod tests {
-    use cluster_pb::types::v1::Task;
-
     use super::samples::{cluster, task};
     use super::*;
 

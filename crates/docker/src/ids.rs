@@ -16,8 +16,18 @@ pub fn task(id: &str) -> String {
 
 /// 64 hexadecimal digits: the bits of our task's id reversed, so that the first ones differ, and then a hash.
 pub fn container(task_id: &str) -> String {
-    let bits = task_id.parse().map_or(0, |TaskId(bits)| bits.reverse_bits());
-    format!("{bits:016x}{}", hex::encode(&Sha256::digest(task_id)[HEAD_LENGTH / 2..]))
+    format!("{:016x}{}", head(task_id), hex::encode(&Sha256::digest(task_id)[HEAD_LENGTH / 2..]))
+}
+
+fn head(task_id: &str) -> u64 {
+    task_id.parse().map_or(0, |TaskId(bits)| bits.reverse_bits())
+}
+
+/// Whether the id of a task's container begins so. It is asked of all tasks, and hashes only for one whose head fits.
+pub fn container_begins(task_id: &str, start: &str) -> bool {
+    let digits = head(task_id).to_be_bytes().into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.zip(start.chars()).all(|(own, wanted)| wanted.to_digit(16) == Some(u32::from(own)))
+        && container(task_id).starts_with(start)
 }
 
 /// Our id of the only task whose container's id can begin so. None for fewer than 16 digits.

@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_input::image_name::{self, DEFAULT_REGISTRY, ImageName, OFFICIAL};
-use cluster_pb::control::v1::NodeImages;
+use cluster_pb::control::v1::{ListImagesRequest, NodeImages};
 use http::StatusCode;
 use serde_json::{Value, json};
 
+use crate::access::Rights;
 use crate::call::Call;
 use crate::error::Error;
 use crate::mirror::Objects;
@@ -37,8 +38,26 @@ pub struct Image {
 
 /// Of the nodes whose containers the caller sees, as far as they answer.
 pub async fn all(call: &Call) -> Result<Vec<Image>, Error> {
-    let nodes = call.engine.lists.images().await?;
-    Ok(merged(nodes.iter().filter(|node| call.rights.sees_containers_of(&node.node_id))))
+    let Some(node) = call.rights.only_node() else {
+        return Ok(merged(call.engine.lists.images().await?.iter()));
+    };
+    let request = ListImagesRequest { node: node.to_owned() };
+    Ok(merged(call.control.list_images(request).await?.nodes.iter()))
+}
+
+/// By digest, how many of the caller's containers are of that image.
+pub fn uses<'a>(objects: &'a Objects, rights: &Rights) -> BTreeMap<&'a str, usize> {
+    let started = objects.tasks_seen(rights).filter(|task| task.started_at_ms > 0);
+    let specs = started.filter_map(|task| objects.revision(&task.service_id, task.revision));
+    let mut uses = BTreeMap::new();
+    for container in specs.filter_map(|spec| spec.container.as_ref()) {
+        let named = container.image.split_once('@').map(|(_, digest)| digest);
+        let pinned = container.options.as_ref().and_then(|it| it.image_digest.as_deref());
+        if let Some(digest) = named.or(pinned) {
+            *uses.entry(digest).or_default() += 1;
+        }
+    }
+    uses
 }
 
 fn merged<'a>(nodes: impl Iterator<Item = &'a NodeImages>) -> Vec<Image> {
@@ -104,13 +123,7 @@ impl Image {
         self.repositories.iter().map(|name| format!("{name}@{}", self.digest)).collect()
     }
 
-    pub fn listed(&self, objects: &Objects) -> Value {
-        let started = objects.tasks.values().filter(|task| task.started_at_ms > 0);
-        let specs = started.filter_map(|task| objects.revision(&task.service_id, task.revision));
-        let containers = specs.filter_map(|spec| spec.container.as_ref()).filter(|container| {
-            let pinned = container.options.as_ref().and_then(|it| it.image_digest.as_ref());
-            pinned == Some(&self.digest) || container.image.ends_with(&self.digest)
-        });
+    pub fn listed(&self, uses: &BTreeMap<&str, usize>) -> Value {
         json!({
             "Id": self.digest,
             "ParentId": "",
@@ -121,7 +134,7 @@ impl Image {
             "VirtualSize": self.size_bytes,
             "SharedSize": 0,
             "Labels": {},
-            "Containers": containers.count(),
+            "Containers": uses.get(self.digest.as_str()).copied().unwrap_or(0),
         })
     }
 }
@@ -138,7 +151,8 @@ async fn list(call: Call) -> Result<Reply, Error> {
             && old.as_deref().is_none_or(is_named)
             && dangling.is_none_or(|wanted| wanted == image.tags.is_empty())
     });
-    Ok(reply::list(images.map(|image| image.listed(&objects))))
+    let uses = uses(&objects, &call.rights);
+    Ok(reply::list(images.map(|image| image.listed(&uses))))
 }
 
 async fn inspect(call: Call) -> Result<Reply, Error> {

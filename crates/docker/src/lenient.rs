@@ -85,9 +85,14 @@ impl<'de> Deserializer<'de> for Field<'de> {
         if self.value.is_null() { visitor.visit_str("") } else { self.deserialize_any(visitor) }
     }
 
+    /// Without going through it: each field below would get a path.
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+        visitor.visit_unit()
+    }
+
     serde::forward_to_deserialize_any! {
         bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str bytes byte_buf unit unit_struct
-        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
+        newtype_struct seq tuple tuple_struct map enum identifier
     }
 }
 

@@ -51,8 +51,22 @@ pub fn own<'a>(machines: &[Machine<'a>], rights: &Rights) -> Option<Machine<'a>>
     }
 }
 
+/// Traefik asks for the node of each task, by its id: that goes through no other nodes.
+pub fn look_up<'a>(
+    objects: &'a Objects,
+    cluster: &'a pb::GetClusterResponse,
+    wanted: &str,
+) -> Result<Machine<'a>, Error> {
+    match objects.workers.get(wanted) {
+        Some(worker) if !machines::has_manager_beside(worker, &cluster.managers) => {
+            Ok(Machine::Worker(worker))
+        }
+        _ => find(&all(objects, cluster), wanted),
+    }
+}
+
 /// A machine also answers to the id and the name of its manager.
-pub fn find<'a>(machines: &[Machine<'a>], wanted: &str) -> Result<Machine<'a>, Error> {
+fn find<'a>(machines: &[Machine<'a>], wanted: &str) -> Result<Machine<'a>, Error> {
     let candidates = machines.iter().map(|it| (it.id(), it.name(), *it));
     let mut found = crate::find::find("node", wanted, candidates);
     if found.as_ref().is_err_and(|error| error.status == StatusCode::NOT_FOUND) {
@@ -86,7 +100,7 @@ async fn list(call: Call) -> Result<Reply, Error> {
 
 async fn inspect(call: Call) -> Result<Reply, Error> {
     let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    let machine = find(&all(&objects, &cluster), &call.name)?;
+    let machine = look_up(&objects, &cluster, &call.name)?;
     let mut shown = machine.shown(&cluster);
     // A task's socket answers as a manager does, and `/info` says so. Portainer's agent then reads this field of its
     // own node, and crashes without it.
@@ -101,7 +115,7 @@ async fn inspect(call: Call) -> Result<Reply, Error> {
 async fn update(mut call: Call) -> Result<Reply, Error> {
     let (version, spec): (u64, Spec) = (call.read_version()?, call.body().await?);
     let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    if let Some(request) = change(find(&all(&objects, &cluster), &call.name)?, version, spec)? {
+    if let Some(request) = change(look_up(&objects, &cluster, &call.name)?, version, spec)? {
         let id = request.id.clone();
         let version = call.control.update_node(request).await?.version;
         let shows = |now: &Objects| now.workers.get(&id).is_none_or(|it| it.version >= version);
@@ -159,7 +173,7 @@ fn change(
 async fn remove(call: Call) -> Result<Reply, Error> {
     call.engine.lists.forget().await;
     let (objects, cluster) = (call.objects().await?, call.engine.lists.cluster().await?);
-    let machine = find(&all(&objects, &cluster), &call.name)?;
+    let machine = look_up(&objects, &cluster, &call.name)?;
     // As in a swarm, not even by force.
     if let Some(manager) = machine.manager() {
         return Err(Error::invalid(format!(

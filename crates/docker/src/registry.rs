@@ -17,7 +17,8 @@ use crate::reply::{self, Reply};
 use crate::route::routes;
 
 routes! {
-    GET "/distribution/{}/json" View => distribution;
+    // It makes workers call any host, and uses the cluster's logins. Clients need it only to write a service.
+    GET "/distribution/{}/json" Manage => distribution;
     POST "/auth" Manage => auth;
 }
 

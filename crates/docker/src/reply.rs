@@ -1,7 +1,7 @@
 //! The forms of an answer.
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -13,6 +13,7 @@ use crate::error::Error;
 
 /// Clients compare it whole: with a charset behind it, they print an error's JSON instead of its message.
 pub const JSON: &str = "application/json";
+const ITEMS_AT_ONCE: usize = 256;
 
 pub type Reply = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
 
@@ -30,7 +31,39 @@ pub fn with_nulls(value: &Value) -> Reply {
 }
 
 pub fn list(values: impl IntoIterator<Item = Value>) -> Reply {
-    ok(values.into_iter().collect())
+    typed(whole(StatusCode::OK, part_of_list(values, true, true)), JSON)
+}
+
+/// For lists that grow with the cluster. A part is made when the client has room for it, and other work goes on between
+/// two. `show` gives a value for each item of a part.
+pub fn long_list<T: Send + 'static>(
+    items: Vec<T>,
+    show: impl Fn(&[T]) -> Vec<Value> + Send + 'static,
+) -> Reply {
+    if items.len() <= ITEMS_AT_ONCE {
+        return list(show(&items));
+    }
+    let starts = futures::stream::iter((0..items.len()).step_by(ITEMS_AT_ONCE));
+    let starts = starts.then(|start| tokio::task::yield_now().map(move |()| start));
+    let part = move |start: usize| {
+        let end = items.len().min(start + ITEMS_AT_ONCE);
+        Ok(part_of_list(show(&items[start..end]), start == 0, end == items.len()))
+    };
+    stream(JSON, starts.map(part))
+}
+
+fn part_of_list(values: impl IntoIterator<Item = Value>, is_first: bool, is_last: bool) -> Bytes {
+    let mut part = Vec::from(if is_first { "[" } else { "" });
+    for (place, mut value) in values.into_iter().enumerate() {
+        if place > 0 || !is_first {
+            part.push(b',');
+        }
+        drop_nulls(&mut value);
+        // A `Value` always serializes.
+        let _ = serde_json::to_writer(&mut part, &value);
+    }
+    part.extend(if is_last { "]\n" } else { "" }.bytes());
+    part.into()
 }
 
 pub fn created(value: Value) -> Reply {
@@ -89,4 +122,24 @@ fn whole(status: StatusCode, body: Bytes) -> Reply {
 fn typed(mut reply: Reply, content_type: &'static str) -> Reply {
     reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     reply
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_long_list_comes_in_parts_that_make_one_list() {
+        for (length, parts) in
+            [(0, 1), (ITEMS_AT_ONCE, 1), (2 * ITEMS_AT_ONCE, 2), (2 * ITEMS_AT_ONCE + 1, 3)]
+        {
+            let show =
+                |part: &[usize]| part.iter().map(|it| json!({ "N": it, "No": null })).collect();
+            let body = long_list((0..length).collect(), show).into_body().into_data_stream();
+            let sent: Vec<Bytes> = body.map(Result::unwrap).collect().await;
+            let wanted: Value = (0..length).map(|it| json!({ "N": it })).collect();
+            assert_eq!(serde_json::from_slice::<Value>(&sent.concat()).unwrap(), wanted);
+            assert_eq!(sent.len(), parts);
+        }
+    }
 }

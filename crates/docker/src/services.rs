@@ -29,7 +29,6 @@ const CLIENTS_PIN_SINCE: u32 = 30;
 async fn list(call: Call) -> Result<Reply, Error> {
     let filters = call.filters(&["id", "label", "mode", "name", "runtime"])?;
     let (objects, networks) = (call.objects().await?, call.engine.lists.networks().await?);
-    let view = View { objects: &objects, networks: &networks, rights: &call.rights };
     let has_status = call.is_set("status");
     let admitted = objects.services.values().filter(|service| {
         service.spec.as_ref().is_some_and(|spec| {
@@ -41,13 +40,18 @@ async fn list(call: Call) -> Result<Reply, Error> {
                     || filters.admit_labels("label", &spec::labels(spec)))
         })
     });
-    Ok(reply::list(admitted.map(|service| {
-        let mut shown = view.service(service, false);
-        if has_status {
-            shown["ServiceStatus"] = view::status(service);
-        }
-        shown
-    })))
+    let (admitted, rights): (Vec<_>, _) = (admitted.cloned().collect(), call.rights);
+    Ok(reply::long_list(admitted, move |services| {
+        let view = View { objects: &objects, networks: &networks, rights: &rights };
+        let show = |service: &Service| {
+            let mut shown = view.service(service, false);
+            if has_status {
+                shown["ServiceStatus"] = view::status(service);
+            }
+            shown
+        };
+        services.iter().map(|service| show(service)).collect()
+    }))
 }
 
 async fn inspect(call: Call) -> Result<Reply, Error> {

@@ -119,13 +119,14 @@ async fn disk_usage(call: Call) -> Result<Reply, Error> {
     let request = pb::ListVolumesRequest { stale: false, measured: true };
     let (images, volumes) = tokio::join!(images::all(&call), call.control.list_volumes(request));
     let (images, volumes, objects) = (images?, volumes?.volumes, call.objects().await?);
+    let uses = images::uses(&objects, &call.rights);
     let volumes = volumes.iter().map(|volume| volumes::with_usage(volume, &call.rights));
     let (networks, now_ms) = (call.engine.lists.networks().await?, crate::time::now_ms());
     let containers = containers::all(&objects, &call.rights);
     let containers = containers.map(|it| containers::summary(&it, &networks, now_ms));
     Ok(reply::ok(json!({
         "LayersSize": images.iter().map(|image| image.size_bytes).sum::<u64>(),
-        "Images": images.iter().map(|image| image.listed(&objects)).collect::<Value>(),
+        "Images": images.iter().map(|image| image.listed(&uses)).collect::<Value>(),
         "Containers": containers.collect::<Value>(),
         "Volumes": volumes.collect::<Value>(),
         "BuildCache": [],

@@ -53,9 +53,13 @@ async fn list(call: Call) -> Result<Reply, Error> {
     let objects = call.objects().await?;
     let nodes = node_ids(&call, &objects, filters.values("node")).await?;
     let networks = call.engine.lists.networks().await?;
-    let mut views = Views::new(&networks, &call.rights);
-    let tasks = select(&objects, &filters, &nodes)?;
-    Ok(reply::list(tasks.iter().map(|container| views.task(container))))
+    let ids: Vec<_> =
+        select(&objects, &filters, &nodes)?.iter().map(|it| it.task.id.clone()).collect();
+    let rights = call.rights;
+    Ok(reply::long_list(ids, move |ids| {
+        let mut views = Views::new(&networks, &rights);
+        ids.iter().map(|id| views.task(&Container::of(&objects, &objects.tasks[id]))).collect()
+    }))
 }
 
 async fn inspect(call: Call) -> Result<Reply, Error> {
@@ -84,8 +88,7 @@ async fn node_ids(
         return Ok(BTreeSet::new());
     }
     let cluster = call.engine.lists.cluster().await?;
-    let machines = nodes::all(objects, &cluster);
-    wanted.iter().map(|wanted| Ok(nodes::find(&machines, wanted)?.id().to_owned())).collect()
+    wanted.iter().map(|it| Ok(nodes::look_up(objects, &cluster, it)?.id().to_owned())).collect()
 }
 
 fn select<'a>(
@@ -96,7 +99,8 @@ fn select<'a>(
     let services = filters.values("service").iter().map(|it| Ok(&objects.find_service(it)?.id));
     let services: BTreeSet<&String> = services.collect::<Result<_, Error>>()?;
     let tasks: Vec<&Task> = match services.is_empty() {
-        true => objects.tasks.values().map(|task| &**task).collect(),
+        true if nodes.is_empty() => objects.tasks.values().map(|task| &**task).collect(),
+        true => nodes.iter().flat_map(|id| objects.tasks_on(id)).collect(),
         false => services.iter().flat_map(|id| objects.tasks_of(id)).collect(),
     };
     let wants_current = !filters.values("_up-to-date").is_empty();
@@ -110,8 +114,10 @@ fn select<'a>(
         (nodes.is_empty() || nodes.contains(&task.node_id))
             && filters.admit("runtime", |runtime| matches!(runtime, "" | "container"))
             && filters.admit("desired-state", |it| it.eq_ignore_ascii_case(&task.desired_state))
-            && filters.admit("id", |id| id == task.id || ids::task(&task.id).starts_with(id))
-            && filters.admit("name", |name| container.name().starts_with(name))
+            && (filters.admit_equal("id", &task.id)
+                || filters.admit_prefix("id", &ids::task(&task.id)))
+            && (filters.values("name").is_empty()
+                || filters.admit_prefix("name", &container.name()))
             && (filters.values("label").is_empty() || filters.admit_labels("label", &labels()))
             && (!wants_current
                 || *current.entry((&task.service_id, task.revision)).or_insert_with(is_current))

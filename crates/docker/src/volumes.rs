@@ -27,10 +27,10 @@ fn labels(volume: &Volume) -> &BTreeMap<String, String> {
 
 fn shown(volume: &Volume, rights: &Rights) -> Value {
     let mut options = volume.spec.as_ref().map(|spec| spec.options.clone()).unwrap_or_default();
-    // Mount options hold the passwords of network shares.
-    if let Some(mount) = options.get_mut("o").filter(|_| rights.scope == Scope::Discover) {
-        *mount = "***".to_owned();
-    }
+    // The options and the address of a network share can hold its password.
+    let hidden =
+        options.iter_mut().filter(|(key, _)| *key != "type" && rights.scope == Scope::Discover);
+    hidden.for_each(|(_, value)| *value = "***".to_owned());
     let homes: BTreeMap<_, _> = volume.parts.iter().map(|it| (&it.name, &it.node)).collect();
     json!({
         "Name": volume.name,

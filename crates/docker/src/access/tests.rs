@@ -140,7 +140,6 @@ fn every_route_has_the_scope_that_was_decided() {
         "/configs",
         "/configs/{}",
         "/system/df",
-        "/distribution/{}/json",
         "/services/{}/logs",
         "/tasks/{}/logs",
         "/containers/{}/logs",

@@ -9,6 +9,7 @@ use super::{Container, State, protocol};
 use crate::access::Rights;
 use crate::error::Error;
 use crate::filters::Filters;
+use crate::ids;
 use crate::mirror::Objects;
 
 pub const FILTERS: &[&str] = &[
@@ -33,8 +34,8 @@ const WORDS: [(&str, &[&str]); 3] = [
     ("health", &["starting", "healthy", "unhealthy", "none"]),
     ("is-task", &["true", "false", "1", "0"]),
 ];
-/// Each is compiled.
-const NAMES_MAX: usize = 100;
+/// Of a filter. Each is compiled, or read again for every container.
+const VALUES_MAX: usize = 100;
 
 /// The newest first.
 pub fn select<'a>(
@@ -92,8 +93,9 @@ fn check(filters: &Filters) -> Result<(), Error> {
             return refuse(name, value, "a port such as 80, 53/udp or 8000-8080");
         }
     }
-    if filters.values("name").len() > NAMES_MAX {
-        return refuse("name", "…", &format!("at most {NAMES_MAX} names"));
+    let costly = ["name", "ancestor", "network", "publish", "expose"];
+    if let Some(name) = costly.into_iter().find(|name| filters.values(name).len() > VALUES_MAX) {
+        return refuse(name, "…", &format!("at most {VALUES_MAX} values"));
     }
     Ok(())
 }
@@ -119,7 +121,7 @@ fn fits(container: &Container, networks: &[Network], filters: &Filters) -> bool 
         && filters.admit_equal("health", container.health().map_or("none", |it| it.as_str()))
         && filters.admit("is-task", |is_task| matches!(is_task, "true" | "1"))
         && filters.admit("exited", |code| code.parse().ok() == exit_code)
-        && filters.admit("id", |id| container.id().starts_with(id))
+        && filters.admit("id", |id| ids::container_begins(&task.id, id))
         && filters.admit("ancestor", |image| is_of_image(container, image))
         && filters.admit("network", is_in)
         && filters.admit("volume", has_mount)

@@ -85,7 +85,7 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
         "Created": moment(task.created_at_ms),
         "Path": container.command().next().map_or("", String::as_str),
         "Args": container.command().skip(1).collect::<Vec<_>>(),
-        "State": state(container),
+        "State": state(container, rights),
         "Image": options.image_digest.as_ref().unwrap_or(&task.image),
         // A task that ends is replaced, never started again.
         "RestartCount": 0,
@@ -122,7 +122,7 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
     })
 }
 
-fn state(container: &Container) -> Value {
+fn state(container: &Container, rights: &Rights) -> Value {
     let task = container.task;
     let health = |health: Health| json!({ "Status": health.as_str(), "Log": [] });
     json!({
@@ -134,7 +134,7 @@ fn state(container: &Container) -> Value {
         "Dead": container.state() == State::Dead,
         "Pid": 0,
         "ExitCode": task.exit_code.unwrap_or(0),
-        "Error": task.error,
+        "Error": rights.message(&task.error),
         "StartedAt": moment(container.started_at_ms()),
         "FinishedAt": moment(container.finished_at_ms()),
         "Health": container.health().map(health),

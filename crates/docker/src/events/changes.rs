@@ -16,9 +16,10 @@ pub fn between(old: &Objects, new: &Objects, rights: &Rights, at_ms: u64) -> Vec
     let nodes = changed(&old.workers, &new.workers).filter_map(|it| of_node(it, at_ms));
     let services = changed(&old.services, &new.services).filter_map(|it| of_service(it, at_ms));
     let containers = changed(&old.tasks, &new.tasks).flat_map(|(before, now)| {
-        let is_shown = |it: &Container| it.exists() && rights.sees_containers_of(&it.task.node_id);
-        let before = before.map(|task| Container::of(old, task)).filter(is_shown);
-        let now = now.map(|task| Container::of(new, task)).filter(is_shown);
+        let [before, now] =
+            [before, now].map(|task| task.filter(|it| rights.sees_containers_of(&it.node_id)));
+        let before = before.map(|task| Container::of(old, task)).filter(Container::exists);
+        let now = now.map(|task| Container::of(new, task)).filter(Container::exists);
         let actions = actions(before.as_ref(), now.as_ref()).into_iter();
         actions.filter_map(move |action| Some(of_container(&now.or(before)?, action, at_ms)))
     });

@@ -7,6 +7,7 @@ use cluster_pb::control::v1::WatchResponse;
 use cluster_pb::types::v1::{Node, Service, Task, TaskSpec};
 use imbl::{OrdMap, OrdSet};
 
+use crate::access::Rights;
 use crate::error::Error;
 use crate::find::find;
 
@@ -21,6 +22,7 @@ pub struct Objects {
     pub workers: OrdMap<String, Arc<Node>>,
     revisions: OrdMap<String, Arc<BTreeMap<u32, TaskSpec>>>,
     tasks_by_service: OrdMap<String, OrdSet<String>>,
+    tasks_by_node: OrdMap<String, OrdSet<String>>,
 }
 
 impl Objects {
@@ -33,7 +35,12 @@ impl Objects {
         for task in changes.tasks {
             let siblings = self.tasks_by_service.entry(task.service_id.clone()).or_default();
             siblings.insert(task.id.clone());
-            self.tasks.insert(task.id.clone(), Arc::new(task));
+            let task = Arc::new(task);
+            let before = self.tasks.insert(task.id.clone(), task.clone());
+            if before.as_ref().is_none_or(|before| before.node_id != task.node_id) {
+                before.iter().for_each(|before| self.leave_node(before));
+                self.tasks_by_node.entry(task.node_id.clone()).or_default().insert(task.id.clone());
+            }
         }
         for id in &changes.nodes_gone {
             self.workers.remove(id);
@@ -46,6 +53,15 @@ impl Objects {
             let Some(task) = self.tasks.remove(id) else { continue };
             self.tasks_by_service.entry(task.service_id.clone()).or_default().remove(id);
             self.forget_if_gone(&task.service_id);
+            self.leave_node(&task);
+        }
+    }
+
+    fn leave_node(&mut self, task: &Task) {
+        let Some(ids) = self.tasks_by_node.get_mut(&task.node_id) else { return };
+        ids.remove(&task.id);
+        if ids.is_empty() {
+            self.tasks_by_node.remove(&task.node_id);
         }
     }
 
@@ -71,6 +87,18 @@ impl Objects {
     pub fn tasks_of<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a Task> + use<'a> {
         let ids = self.tasks_by_service.get(service_id).into_iter().flatten();
         ids.filter_map(|id| self.tasks.get(id).map(|task| &**task))
+    }
+
+    pub fn tasks_on<'a>(&'a self, node_id: &str) -> impl Iterator<Item = &'a Task> + use<'a> {
+        let ids = self.tasks_by_node.get(node_id).into_iter().flatten();
+        ids.filter_map(|id| self.tasks.get(id).map(|task| &**task))
+    }
+
+    /// Those whose containers the caller sees. The agents of all nodes ask at once, so none goes through all tasks.
+    pub fn tasks_seen<'a>(&'a self, rights: &Rights) -> impl Iterator<Item = &'a Task> + use<'a> {
+        let of_node = rights.only_node().map(|id| self.tasks_on(id));
+        let all = (!rights.is_local).then(|| self.tasks.values().map(|task| &**task));
+        of_node.into_iter().flatten().chain(all.into_iter().flatten())
     }
 
     pub fn revision(&self, service_id: &str, number: u32) -> Option<&TaskSpec> {
@@ -99,5 +127,19 @@ mod tests {
         assert!(objects.revision("s", 1).is_some());
         objects.apply(WatchResponse { tasks_gone: vec!["t".into()], ..Default::default() });
         assert!(objects.revisions.is_empty() && objects.tasks_by_service.is_empty());
+    }
+
+    #[test]
+    fn a_task_is_found_on_its_node_from_its_assignment_until_it_is_gone() {
+        let mut objects = Objects::default();
+        let of_node = Rights { is_local: true, node_id: Some("n".into()), ..Rights::OF_USERS };
+        for (node_id, seen) in [("", 0), ("n", 1), ("n", 1)] {
+            let task = Task { id: "t".into(), node_id: node_id.into(), ..Default::default() };
+            objects.apply(WatchResponse { tasks: vec![task], ..Default::default() });
+            assert_eq!(objects.tasks_seen(&of_node).count(), seen);
+            assert_eq!(objects.tasks_seen(&Rights::OF_USERS).count(), 1);
+        }
+        objects.apply(WatchResponse { tasks_gone: vec!["t".into()], ..Default::default() });
+        assert!(objects.tasks_by_node.is_empty());
     }
 }

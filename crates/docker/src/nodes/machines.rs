@@ -38,6 +38,10 @@ pub fn all<'a>(
     machines
 }
 
+pub fn has_manager_beside(worker: &Node, managers: &[ManagerStatus]) -> bool {
+    managers.iter().any(|manager| host(&manager.address) == address_of(worker))
+}
+
 impl<'a> Machine<'a> {
     pub fn worker(self) -> Option<&'a Node> {
         match self {

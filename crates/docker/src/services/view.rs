@@ -40,7 +40,7 @@ impl View<'_> {
         });
         all["Version"] = json!({ "Index": service.version });
         all["Endpoint"] = self.endpoint(service, &shown);
-        all["UpdateStatus"] = update_status(service, &shown.name).into();
+        all["UpdateStatus"] = update_status(service, &shown.name, self.rights).into();
         all["JobStatus"] = job.into();
         all
     }
@@ -95,7 +95,7 @@ pub fn status(service: &Service) -> Value {
 }
 
 /// Docker's CLI stops waiting at `completed`, so a rollout that is over shows only while it is that of the last update.
-fn update_status(service: &Service, name: &str) -> Option<Value> {
+fn update_status(service: &Service, name: &str, rights: &Rights) -> Option<Value> {
     let rollout = service.rollout.as_ref()?;
     let (is_back, is_over) = (rollout.kind == "rollback", rollout.state == "completed");
     if is_over && (rollout.since_ms < service.updated_at_ms || (rollout.total == 0 && !is_back)) {
@@ -107,9 +107,10 @@ fn update_status(service: &Service, name: &str) -> Option<Value> {
         "awaiting-promotion" => ("paused", "rollback_paused", Some("promote")),
         _ => ("paused", "rollback_paused", Some("update --resume")),
     };
+    let why = rights.message(&rollout.message);
     let message = match way_on {
-        Some(verb) => format!("{}; go on with `clusterctl service {verb} {name}`", rollout.message),
-        None => rollout.message.clone(),
+        Some(verb) => format!("{why}; go on with `clusterctl service {verb} {name}`"),
+        None => why.to_owned(),
     };
     Some(json!({
         "State": if is_back { back_state } else { state },
@@ -131,7 +132,8 @@ mod tests {
             let (kind, state, message) = (kind.into(), state.into(), "why".into());
             let rollout =
                 Some(Rollout { kind, state, since_ms, total, message, ..Default::default() });
-            update_status(&Service { updated_at_ms: 10, rollout, ..Default::default() }, "web")
+            let service = Service { updated_at_ms: 10, rollout, ..Default::default() };
+            update_status(&service, "web", &Rights::OF_USERS)
         };
         for (kind, state, since_ms, total, wanted) in [
             ("update", "running", 5, 1, Some("updating")),

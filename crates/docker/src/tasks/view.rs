@@ -37,7 +37,7 @@ impl<'a> Views<'a> {
             "ServiceID": task.service_id,
             "Slot": container.slot(),
             "NodeID": Some(&task.node_id).filter(|id| !id.is_empty()),
-            "Status": status(container),
+            "Status": status(container, self.rights),
             "DesiredState": task.desired_state,
             // Each revision of a job is a run.
             "JobIteration": container.is_of_job().then(|| json!({ "Index": task.revision })),
@@ -86,9 +86,10 @@ impl<'a> Views<'a> {
     }
 }
 
-fn status(container: &Container) -> Value {
+fn status(container: &Container, rights: &Rights) -> Value {
     let task = container.task;
     let (message, error) = texts(task);
+    let (message, error) = (rights.message(message), rights.message(error));
     let state = if task.observed_state == "lost" { "orphaned" } else { &task.observed_state };
     let ports = container.task_spec.host_ports.iter().filter(|_| container.is_running());
     let ports: Vec<Value> = ports.map(host_port).collect();
@@ -129,4 +130,23 @@ fn host_port(port: &PortSpec) -> Value {
         "PublishedPort": port.published,
         "PublishMode": "host",
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::Scope;
+    use crate::containers::samples::{cluster, task};
+
+    #[test]
+    fn who_may_only_discover_does_not_get_what_a_check_printed() {
+        let (told, printed) = ("unhealthy: liveness: sh: exit code 7", ": no db://me:sesame@db");
+        let (message, error) = (format!("{told}{printed}"), format!("{told}{printed}"));
+        let (objects, task) = (cluster(Vec::new()), Task { message, error, ..task(1, "failed") });
+        for (scope, wanted) in [(Scope::Discover, told), (Scope::View, task.error.as_str())] {
+            let rights = Rights { scope, ..Rights::OF_USERS };
+            let status = status(&Container::of(&objects, &task), &rights);
+            assert_eq!([&status["Message"], &status["Err"]], [wanted; 2]);
+        }
+    }
 }
