@@ -1,5 +1,6 @@
 //! What real containers and a real registry need on the machine, and getting it.
 
+pub mod conda;
 pub mod docker_clients;
 pub mod python;
 

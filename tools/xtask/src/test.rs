@@ -80,6 +80,7 @@ fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {
             setup::docker_clients::ensure()?;
             setup::python::moto()?;
             setup::python::otlp()?;
+            setup::conda::traefik()?;
             images::build(&[images::FEW, images::DATABASES].concat())
         });
         let programs = phases.run("build", || programs::build(args.strict));
@@ -98,10 +99,12 @@ fn software(phases: &mut Phases) -> Result<Vec<Program>> {
             setup::LAB,
             setup::TESTS,
             setup::DATA,
+            setup::MONITORING,
             setup::DOCKER,
             setup::python::TOOLS,
         ])?;
         setup::docker_clients::ensure()?;
+        setup::conda::traefik()?;
         setup::python::moto()
     })?;
     let mut programs = phases.run("build", || programs::build(false))?;

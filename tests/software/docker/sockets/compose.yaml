@@ -1,0 +1,33 @@
+# Traefik is not at port 80, or routes would take its place.
+services:
+  web:
+    image: web:1
+    deploy:
+      labels:
+        traefik.enable: "true"
+        traefik.http.routers.web.rule: PathPrefix(`/`)
+        traefik.http.services.web.loadbalancer.server.port: "80"
+  proxy:
+    image: links:1
+    entrypoint:
+      - /traefik
+      - --global.checknewversion=false
+      - --entrypoints.web.address=:8000
+      - --providers.swarm.endpoint=unix:///var/run/docker.sock
+      - --providers.swarm.exposedbydefault=false
+      - --providers.swarm.refreshseconds=1
+      - --providers.providersthrottleduration=100ms
+    ports: ["8000:8000"]
+    volumes:
+      - /usr:/usr:ro
+      - ${TRAEFIK}:/traefik:ro
+      - /var/run/docker.sock:/var/run/docker.sock:ro
+  prometheus:
+    image: links:1
+    entrypoint: [/usr/bin/prometheus, --config.file=/prometheus.yml, --storage.tsdb.path=/data]
+    ports: [{target: 9090, published: 9090, mode: host}]
+    deploy: {mode: global}
+    volumes:
+      - /usr:/usr:ro
+      - ./prometheus.yml:/prometheus.yml
+      - /var/run/docker.sock:/var/run/docker.sock

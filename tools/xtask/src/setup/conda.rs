@@ -1,0 +1,36 @@
+//! Programs that Debian lacks, from conda-forge, each below `tools` of the target folder.
+//!
+//! Debian has no client for conda-forge either, so that comes from PyPI.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::python;
+use crate::cargo;
+
+const INSTALL: &str = "
+import asyncio, sys, rattler
+async def main(package, folder):
+    machine = rattler.VirtualPackage.detect()
+    records = await rattler.solve(['conda-forge'], [package], virtual_packages=machine)
+    await rattler.install(records, folder, show_progress=False)
+asyncio.run(main(*sys.argv[1:]))
+";
+
+/// The proxy that finds services through a task's Docker socket.
+pub fn traefik() -> Result<()> {
+    ensure("traefik", "traefik ==3.7.1")
+}
+
+fn ensure(name: &str, package: &str) -> Result<()> {
+    let folder = cargo::metadata()?.target_directory.join("tools").join(name);
+    let note = folder.join("installed");
+    if fs::read_to_string(&note).is_ok_and(|had| had == package) {
+        return Ok(());
+    }
+    let client = python::ensure("rattler", "py-rattler==0.28.0")?;
+    cargo::run(Command::new(client).args(["-c", INSTALL, package]).arg(&folder))?;
+    fs::write(&note, package).with_context(|| format!("writing {}", note.display()))
+}
