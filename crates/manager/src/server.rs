@@ -7,7 +7,8 @@
 //! requests slows users down long before it costs a node its lease. Handshakes have threads of their own too:
 //! otherwise thousands of workers that connect at once delay the pings of open sessions, until those are given up
 //! and reopened as well. A follower forwards a user's request to the leader as a manager. The certificate decides,
-//! after the handshake, which server (`Door`) gets a connection.
+//! after the handshake, which server (`Door`) gets a connection. What tasks ask through their Docker sockets comes in
+//! with the workers, and is worked on with the users.
 //!
 //! Handshakes keep the normal priority, because workers must reconnect within their lease. They run newest first: in
 //! arrival order, clients would give up before their turn. The price is two more threads and 1 MiB, and an early client

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::fchdir;
 
@@ -35,7 +35,10 @@ pub fn replace(pid: u32, target: &Path, earlier: &[PathBuf], new: &Path) -> io::
         }
         fchdir(&descriptors)?;
         umount2(old.as_raw_fd().to_string().as_str(), MntFlags::MNT_DETACH)?;
-        attach(&mount, &open(target)?)
+        attach(&mount, &open(target)?)?;
+        // As all mounts of containers: it was cloned from one that the machine shares.
+        let (own, none) = (mount.as_raw_fd().to_string(), None::<&str>);
+        Ok(nix::mount::mount(none, own.as_str(), none, MsFlags::MS_PRIVATE, none)?)
     };
     // A thread that has entered the container must do nothing else.
     std::thread::scope(|scope| {
