@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use cluster_tests::{Cluster, Ran};
+use cluster_tests::{Cluster, Ran, until};
 use serde_json::{Value, json};
 
 use crate::docker::api::{Api, request};
+use crate::machine::PATIENCE;
 
 /// Deploys that fail, with a part of what is said.
 const REFUSED: &[(&str, &str)] = &[
@@ -94,6 +95,7 @@ impl<'a> Sample<'a> {
     fn of(samples: &Path, name: &'a str, api: &'a Api) -> Option<Self> {
         let folder = tempfile::tempdir().unwrap();
         let text = fs::read_to_string(samples.join(format!("{name}.expected.json"))).unwrap();
+        let text = text.replace("<DIR>/..", folder.path().parent()?.to_str().unwrap());
         let text = text.replace("<DIR>", folder.path().to_str().unwrap()).replace("<HOME>", HOME);
         let mut expected = text.parse::<Value>().unwrap()["docker_stack_deploy"].take();
         if expected["result"] != "deployed" {
@@ -156,7 +158,20 @@ impl<'a> Sample<'a> {
     fn check(&self) -> Vec<String> {
         let mut wrong = Vec::new();
         let networks = self.api.get("/networks");
-        let tasks = self.api.get("/tasks");
+        let services = self.own("services");
+        let (tasks, _) = until("replicated services have tasks", PATIENCE, || {
+            let tasks = self.api.get("/tasks");
+            let has_task = |it: &&Value| {
+                tasks.as_array().unwrap().iter().any(|task| task["ServiceID"] == it["ID"])
+            };
+            let mut wanting = services
+                .values()
+                .filter(|it| it["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64() > Some(0));
+            match wanting.find(|it| !has_task(it)) {
+                Some(service) => Err(service.to_string()),
+                None => Ok(tasks),
+            }
+        });
         let mut compare = |path: &str, expected: &Value, own: &Value| {
             // A swarm answers with the ids of networks that were sent by name.
             let own = networks.as_array().unwrap().iter().fold(own.to_string(), |text, it| {
@@ -223,9 +238,20 @@ fn as_kept(mut template: Value) -> Value {
     if template["RestartPolicy"]["Condition"] == "any" {
         remove(&mut template["RestartPolicy"], "Condition");
     }
-    // These belong to the volume.
+    // The first belong to the volume; no bind mount has a propagation.
     let mounts = template.pointer_mut("/ContainerSpec/Mounts").and_then(Value::as_array_mut);
-    mounts.into_iter().flatten().for_each(|mount| remove(mount, "VolumeOptions"));
+    for mount in mounts.into_iter().flatten() {
+        remove(mount, "VolumeOptions");
+        remove(mount, "BindOptions");
+    }
+    for (list, folder, as_shown) in [("Configs", "/", "/"), ("Secrets", "/run/secrets/", "")] {
+        let files = template["ContainerSpec"].get_mut(list).and_then(Value::as_array_mut);
+        for name in files.into_iter().flatten().map(|file| &mut file["File"]["Name"]) {
+            let path = name.as_str().unwrap();
+            let below = path.strip_prefix(folder).unwrap_or(path);
+            *name = format!("{as_shown}{below}").into();
+        }
+    }
     if let Some(placement) = template.get_mut("Placement") {
         let text = placement.to_string().replace(" == ", "==").replace(" != ", "!=");
         *placement = text.replace("\"node.id\"", "\"node.hostname\"").parse().unwrap();
