@@ -3,7 +3,8 @@ use super::*;
 /// The fields are taken from the `Debug` text, which has all of them.
 #[test]
 fn every_option_of_the_model_has_a_row() {
-    const WITHOUT_FLAG: [&str; 2] = ["image_digest", "volume_mounts"];
+    // `--docker-api` also sets a label of the service, which no row can.
+    const WITHOUT_FLAG: [&str; 3] = ["docker_socket", "image_digest", "volume_mounts"];
     let text = format!("{:#?}", ContainerOptions::default());
     let lines = text.lines().filter_map(|line| line.strip_prefix("    ")?.split_once(':'));
     let fields: Vec<&str> =
