@@ -70,6 +70,12 @@ impl Reader {
         Self { patience, ..self.clone() }
     }
 
+    /// The same in an earlier version of the API, if Docker's own is a later one.
+    pub(crate) fn down_to(&self, minor: u32) -> Option<Self> {
+        let own: u32 = self.prefix.strip_prefix("/v1.")?.parse().ok()?;
+        (own > minor).then(|| Self { prefix: format!("/v1.{minor}"), ..self.clone() })
+    }
+
     pub async fn get(&self, path: &str) -> Result<Value, Error> {
         self.download(path).await?.json().await
     }

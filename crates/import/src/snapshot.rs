@@ -65,6 +65,7 @@ impl Snapshot {
         let own = containers.iter().filter(|one| one["Labels"][TASK_LABEL].is_null());
         let containers = each(docker, "/containers/", own.map(|one| text(&one["Id"])), "/json");
         all.containers = containers.await?.into_values().collect();
+        add_given_macs(docker, &mut all.containers).await;
 
         // The list lacks the Swarm's own ids of `host` and `bridge`.
         let wanted = all.services.iter().flat_map(attachments).map(|one| text(&one["Target"]));
@@ -174,6 +175,20 @@ pub fn attachments(service: &Value) -> &[Value] {
     match items(&service["Spec"]["TaskTemplate"]["Networks"]) {
         [] => items(&service["Spec"]["Networks"]),
         some => some,
+    }
+}
+
+/// From API 1.52 on, a MAC address that a user gave looks like one that Docker made up.
+async fn add_given_macs(docker: &Reader, containers: &mut [Value]) {
+    let Some(earlier) = docker.down_to(51) else { return };
+    let ids = containers.iter().map(|one| text(&one["Id"]));
+    // A daemon may refuse that version, and then cannot tell.
+    let old = each(&earlier, "/containers/", ids, "/json").await.unwrap_or_default();
+    for container in containers {
+        let mac = old.get(text(&container["Id"])).and_then(|it| it["Config"].get("MacAddress"));
+        if let (Some(mac), Some(config)) = (mac, container["Config"].as_object_mut()) {
+            config.insert("MacAddress".to_owned(), mac.clone());
+        }
     }
 }
 

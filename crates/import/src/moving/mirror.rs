@@ -1,7 +1,8 @@
 //! Makes one folder equal to another: contents, owners, modes, times, extended attributes, links and deletions.
 //!
 //! A file with the same size and time is taken for unchanged, as by the `rsync` that brought it in. Of the others, only
-//! the blocks that differ are written. A file gets its time last, so a run that was killed can be repeated.
+//! the blocks that differ are written. A file gets its time only when its content is on disk, so a run can be
+//! repeated after a kill or a loss of power.
 //! *Assumes* that nobody else writes either folder. Links are never followed; sockets and devices are not copied.
 
 use std::collections::{BTreeSet, HashMap};
@@ -20,6 +21,8 @@ use rustix::io::Errno;
 use super::progress::failed;
 
 const BLOCK: usize = 64 << 10;
+/// So many files share one sync.
+const UNSYNCED_MAX: usize = 10_000;
 /// The kernel's bound on the names of a file's attributes, and on each value.
 const ATTRIBUTES_MAX: usize = 64 << 10;
 /// Attributes that are no data: the machine's labels, and the notes of workers.
@@ -40,6 +43,10 @@ struct Mirror {
     links: HashMap<(u64, u64), PathBuf>,
     /// Files of the target with several names that stand for a file of the source already.
     taken: BTreeSet<(u64, u64)>,
+    /// Sources and targets of the files whose content may not be on disk yet.
+    unsynced: Vec<(PathBuf, PathBuf)>,
+    /// An open file of each file system that got content: others may be mounted within the folder.
+    devices: HashMap<u64, File>,
 }
 
 enum Work {
@@ -54,6 +61,9 @@ pub fn mirror(from: &Path, to: &Path) -> Result<Written, Error> {
     // A stack of our own: folders may be nested deeper than ours is.
     let mut open = vec![Work::Enter(from.to_owned(), to.to_owned())];
     while let Some(work) = open.pop() {
+        if mirror.unsynced.len() >= UNSYNCED_MAX {
+            mirror.settle(to)?;
+        }
         match work {
             Work::Enter(from, to) => {
                 let names = mirror.entry(&from, &to).map_err(failed("writing", &to))?;
@@ -67,12 +77,28 @@ pub fn mirror(from: &Path, to: &Path) -> Result<Written, Error> {
             }
         }
     }
+    mirror.settle(to)?;
+    mirror.sync().map_err(failed("syncing", to))?;
     let synced = File::open(to).and_then(|folder| Ok(rustix::fs::syncfs(folder)?));
     synced.map_err(failed("syncing", to))?;
     Ok(mirror.written)
 }
 
 impl Mirror {
+    fn sync(&self) -> io::Result<()> {
+        Ok(self.devices.values().try_for_each(rustix::fs::syncfs)?)
+    }
+
+    /// A journal may have a file's time before the disk has its blocks, and a later run would pass over it.
+    fn settle(&mut self, root: &Path) -> Result<(), Error> {
+        self.sync().map_err(failed("syncing", root))?;
+        for (from, to) in self.unsynced.drain(..) {
+            let source = fs::symlink_metadata(&from).map_err(failed("reading", &from))?;
+            describe(&from, &source, &to).map_err(failed("writing", &to))?;
+        }
+        Ok(())
+    }
+
     /// Of a folder: the names in it.
     fn entry(&mut self, from: &Path, to: &Path) -> io::Result<Option<BTreeSet<OsString>>> {
         let source = fs::symlink_metadata(from)?;
@@ -91,10 +117,12 @@ impl Mirror {
         if kind.is_dir() {
             return self.folder(from, to, target.is_some()).map(Some);
         }
+        let is_written =
+            kind.is_file() && !target.as_ref().is_some_and(|old| is_same(&source, old));
         match (first, &target) {
             (Some(_), Some(_)) => return Ok(None),
             (Some(first), None) => return fs::hard_link(first, to).map(|()| None),
-            (None, _) if kind.is_file() => self.file(from, &source, to, target.as_ref())?,
+            (None, _) if is_written => self.file(from, &source, to)?,
             (None, None) if kind.is_symlink() => {
                 std::os::unix::fs::symlink(fs::read_link(from)?, to)?
             }
@@ -106,6 +134,10 @@ impl Mirror {
         }
         if source.nlink() > 1 {
             self.links.insert(identity(&source), to.to_owned());
+        }
+        if is_written {
+            self.unsynced.push((from.to_owned(), to.to_owned()));
+            return Ok(None);
         }
         describe(from, &source, to).map(|()| None)
     }
@@ -150,16 +182,7 @@ impl Mirror {
         Ok(wanted)
     }
 
-    fn file(
-        &mut self,
-        from: &Path,
-        source: &Metadata,
-        to: &Path,
-        old: Option<&Metadata>,
-    ) -> io::Result<()> {
-        if old.is_some_and(|old| is_same(source, old)) {
-            return Ok(());
-        }
+    fn file(&mut self, from: &Path, source: &Metadata, to: &Path) -> io::Result<()> {
         let mut reading = File::open(from)?;
         let mut options = OpenOptions::new();
         let writing =
@@ -172,6 +195,7 @@ impl Mirror {
             let length = reading.by_ref().take(BLOCK as u64).read_to_end(&mut wanted)?;
             if length == 0 {
                 self.written.files += 1;
+                self.devices.entry(writing.metadata()?.dev()).or_insert(writing);
                 return Ok(());
             }
             writing.read_exact_at(&mut found[..length], offset)?;

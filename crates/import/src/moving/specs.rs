@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::data::Anonymous;
+use super::data::{Anonymous, Folder};
 use super::{LABEL, items, text};
+use crate::Member;
 
 /// No node meets it.
 const NOWHERE: &str = "node.id==moved-by-clusterctl";
@@ -70,7 +71,24 @@ pub fn restored(service: &Value, kept: &[&Anonymous], node_id: &str) -> Value {
     spec
 }
 
-fn constrain(spec: &mut Value, constraint: &str) {
+/// The node that a service must return to. The Swarm knows nothing of local volumes: it would choose any node for a
+/// new task, and give it an empty volume there. None if the service's constraints name its nodes.
+pub fn home<'a>(member: &'a Member, folders: &[Folder]) -> Option<&'a str> {
+    let (spec, task) = (&member.json["Spec"], &member.json["Spec"]["TaskTemplate"]);
+    let has_data = items(&task["ContainerSpec"]["Mounts"]).iter().any(|mount| {
+        let end = format!("/{}/_data", text(&mount["Source"]));
+        mount["Type"] == "volume" && folders.iter().any(|folder| folder.path.ends_with(&end))
+    });
+    let is_placed = items(&task["Placement"]["Constraints"]).iter().any(|constraint| {
+        let key = text(constraint).split_once("==").map_or("", |(key, _)| key.trim());
+        ["node.id", "node.hostname"].contains(&key) || key.contains(".labels.")
+    });
+    let mut nodes = member.tasks.iter().filter(|it| lives(it)).map(|it| text(&it["NodeID"]));
+    let node = nodes.next().filter(|first| nodes.all(|other| other == *first));
+    node.filter(|_| has_data && !is_placed && spec["Mode"]["Replicated"].is_object())
+}
+
+pub fn constrain(spec: &mut Value, constraint: &str) {
     let constraints = &mut spec["TaskTemplate"]["Placement"]["Constraints"];
     let mut all = items(constraints).to_vec();
     if all.iter().all(|known| known != constraint) {

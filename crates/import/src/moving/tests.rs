@@ -290,3 +290,24 @@ fn the_image_has_each_library_where_the_linker_looks() {
         assert_eq!(helper::loaded_part(other), other);
     }
 }
+
+#[test]
+fn a_service_that_may_run_anywhere_returns_to_the_node_with_its_data() {
+    let path = "/docker/volumes/rows/_data".to_owned();
+    let folders =
+        [data::Folder { volume: "rows".into(), node: "two".into(), path, anonymous: None }];
+    let home = |volume: &str, constraints: &[&str], nodes: &[(&str, &str)]| {
+        let mounts = json!([{ "Type": "volume", "Source": volume, "Target": "/rows" }]);
+        let template = json!({ "ContainerSpec": { "Mounts": mounts }, "Placement": { "Constraints": constraints } });
+        let service = json!({ "Spec": { "Mode": { "Replicated": {} }, "TaskTemplate": template } });
+        let tasks = nodes.iter().map(|(node, state)| task(node, state, "db:1", &mounts)).collect();
+        let stack = application(Kind::Stack, vec![("db", service, tasks)]);
+        specs::home(&stack.members[0], &folders).map(str::to_owned)
+    };
+    let on_b = [("A", "shutdown"), ("B", "running")];
+    assert_eq!(home("rows", &[], &on_b).as_deref(), Some("B"));
+    assert_eq!(home("rows", &["node.role == manager"], &on_b).as_deref(), Some("B"));
+    assert_eq!(home("rows", &["node.labels.db == true"], &on_b), None);
+    assert_eq!(home("nfs", &[], &on_b), None);
+    assert_eq!(home("rows", &[], &[("A", "running"), ("B", "running")]), None);
+}

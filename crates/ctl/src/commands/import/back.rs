@@ -70,6 +70,7 @@ async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> R
             progress.services.dedup();
             it.enter(progress, Phase::Leaving)?;
         }
+        volumes::tell_of_others(it, progress).await?;
         importing::remove(name, &mut it.client, it.invocation).await?;
         errands::await_end(it, |service| progress.services.iter().any(|own| own == service))
             .await?;

@@ -12,7 +12,7 @@ use cluster_import::moving::data::{self, Folder, NONE, Sides, Wanted};
 use cluster_import::moving::instances::{self, Around, Instance, Worker};
 use cluster_import::moving::progress::{self, failed};
 use cluster_import::moving::{LABEL, helper, items, specs, text};
-use cluster_import::{Application, Finding, Weight};
+use cluster_import::{Application, Finding, Weight, shifts_owners};
 use cluster_pb::types::v1 as pb;
 
 use super::moving::Move;
@@ -78,6 +78,7 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     let (instances, workers, choices) = (&instances, &workers, &choices);
     let sides = Sides { application: &application, instances, stack: &stack, workers, choices };
     let volumes = data::volumes(&sides)?;
+    refuse_shifted_owners(it, &application, &volumes)?;
 
     let externals = stack.externals.clone();
     stack.externals.retain(|external| !is_brought(&application, &volumes, external));
@@ -214,6 +215,24 @@ fn refuse_unstoppable(
         ));
     }
     Ok(())
+}
+
+/// The programs could not read such a copy, or would give it owners that the way back makes unreadable on Docker.
+fn refuse_shifted_owners(
+    it: &Move<'_>,
+    application: &Application,
+    volumes: &[Wanted],
+) -> Result<(), Error> {
+    let copied = volumes.iter().find(|volume| volume.from.is_some());
+    let Some((how, Wanted { name, .. })) = shifts_owners(&it.info, application).zip(copied) else {
+        return Ok(());
+    };
+    let message =
+        format!("Docker {how}, so the files of volume {name} would have the wrong owners here");
+    Err(Error::refused(message).hint(format!(
+        "pack them with `tar` in a container, fill a volume of that name here, and add `--use-existing {name}`; \
+         `--data-from {name}={NONE}` gives them up"
+    )))
 }
 
 fn workers(it: &Move<'_>, nodes: &[pb::Node]) -> Vec<Worker> {

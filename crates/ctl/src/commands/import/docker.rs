@@ -115,7 +115,13 @@ pub async fn restore(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
                 anonymous(progress).filter(|it| it.service == member.id).collect();
             // The stop may not have got to it.
             let spec = |now: &Value| match specs::stopped_by(now) {
-                Some(_) => specs::restored(&member.json, &kept, &progress.node_id),
+                Some(_) => {
+                    let mut spec = specs::restored(&member.json, &kept, &progress.node_id);
+                    if let Some(node) = home(it, progress, member) {
+                        specs::constrain(&mut spec, &format!("node.id=={node}"));
+                    }
+                    spec
+                }
                 None => now["Spec"].clone(),
             };
             return update(docker, member, spec).await;
@@ -142,6 +148,10 @@ pub async fn restore(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
     Ok(())
 }
 
+fn home<'a>(it: &Move<'_>, progress: &Progress, member: &'a Member) -> Option<&'a str> {
+    specs::home(member, &progress.folders).filter(|_| it.info["Swarm"]["Nodes"] != 1)
+}
+
 /// Until each service that had a running task has one.
 pub async fn await_running(it: &mut Move<'_>, progress: &Progress) -> Result<(), Error> {
     if !progress.kind.is_of_swarm() {
@@ -152,6 +162,14 @@ pub async fn await_running(it: &mut Move<'_>, progress: &Progress) -> Result<(),
         it.say(format!(
             "notice: to keep its data at {target}, a service now names the volume {name}"
         ));
+    }
+    for member in &progress.members {
+        if let Some(node) = home(it, progress, member) {
+            let name = &member.name;
+            it.say(format!(
+                "notice: to keep its data, {name} now has the constraint node.id=={node}"
+            ));
+        }
     }
     let runs = |task: &Value| task["Status"]["State"] == "running";
     let wait = Wait::at_most(it.patience());

@@ -14,7 +14,7 @@ use cluster_compose::values::secrets::kind_number;
 use cluster_import::engine::escaped;
 use cluster_import::moving::instances::container_of;
 use cluster_import::moving::{LABEL, helper, items, text};
-use cluster_import::{Application, Object};
+use cluster_import::{Application, Object, carried_subnets};
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{CreateFileRequest, CreateNetworkRequest, ReadConfigRequest};
 use serde_json::{Value, json};
@@ -246,13 +246,14 @@ fn labels(object: &Object, of_docker: &Value) -> BTreeMap<String, String> {
 }
 
 pub async fn networks(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
+    let info = it.info.clone();
     let external = |network: &Object| CreateNetworkRequest {
         name: network.name.clone(),
         labels: labels(network, &network.json["Labels"]),
         internal: network.json["Internal"] == true,
         encrypted: network.json["Options"].get("encrypted").map(|_| true),
         ipv6: network.json["EnableIPv6"] == true,
-        subnets: Vec::new(),
+        subnets: carried_subnets(&info, &plan.application, &network.json),
     };
     let own =
         plan.stack.networks.iter().filter(|it| !plan.present.has(ExternalKind::Network, &it.name));

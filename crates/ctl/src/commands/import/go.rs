@@ -18,6 +18,7 @@ pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Er
         None => Box::pin(prepare(it)).await?,
         Some(progress) if progress.phase == Phase::Moved => {
             it.say(format!("{} has moved already", it.name));
+            refuse_both_sides(it, &progress).await?;
             tell_next(it, &progress);
             return it.invocation.printer.data(it.name);
         }
@@ -57,8 +58,19 @@ async fn refuse_to_go_on(it: &Move<'_>, progress: &Progress) -> Result<(), Error
             let message = format!("{member} was started on Docker again, so its data has changed");
             Err(Error::refused(message).hint(format!("`{back}` ends this move; then begin anew")))
         }
-        _ => Ok(()),
+        // Compose gives a container that it makes anew another id.
+        _ => docker::refuse_other_writers(it, &progress.members, &progress.folders).await,
     }
+}
+
+/// A deploy job or a unit of systemd may have started it again.
+async fn refuse_both_sides(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
+    // A service that was removed makes the question fail, and does not run.
+    let running = docker::running(it, progress).await.unwrap_or_default();
+    running.first().map_or(Ok(()), |member| {
+        Err(Error::refused(format!("{member} runs on Docker again, with data of its own"))
+            .hint("stop it there, and turn off what starts it"))
+    })
 }
 
 /// Steps 1 to 3.

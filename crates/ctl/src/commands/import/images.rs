@@ -53,7 +53,12 @@ pub async fn origins(
         let mut old = application.members.iter().filter(|old| old.key == member.key);
         let old = old.find(|old| old.json["Config"]["Image"] == name);
         let ran = old.map_or(name, |old| text(&old.json["Image"]));
-        let Some(image) = inspect(it, ran).await? else { continue };
+        // With containerd's store, a build drops the image that a container runs.
+        let image = match inspect(it, ran).await? {
+            None if ran != name => inspect(it, name).await?,
+            image => image,
+        };
+        let Some(image) = image else { continue };
         let mut digests = items(&image["RepoDigests"])
             .iter()
             .map(text)

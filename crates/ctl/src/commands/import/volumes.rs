@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use cluster_client::Error;
 use cluster_import::moving::LABEL;
 use cluster_import::moving::data::{Folder, NONE, Wanted};
-use cluster_import::moving::progress::{Copies, Stored as _};
+use cluster_import::moving::progress::{Copies, Progress, Stored as _};
 use cluster_pb::control::v1::{
     CreateVolumeRequest, FinishVolumeRequest, ListVolumesRequest, MoveVolumeRequest,
     RemoveVolumeRequest, Volume, VolumePart,
@@ -88,6 +88,11 @@ pub async fn begin(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
         if fate == Fate::Replaced {
             it.client.remove_volume(RemoveVolumeRequest { name: name.clone() }).await?;
             it.say(format!("volume {name} of an earlier attempt is removed"));
+        }
+        // From here on it may get data that no way back gives to Docker.
+        let mut copies = it.copies()?;
+        if copies.spare_volumes.remove(name).is_some() {
+            copies.write(&it.folder)?;
         }
         if matches!(fate, Fate::Made | Fate::Replaced) {
             let made = it.client.create_volume(creation(wanted)).await;
@@ -199,6 +204,19 @@ pub fn refuse_unfit(present: &Present, stack: &str, folders: &[Folder]) -> Resul
         if let Some(other) = volume.services.iter().find(is_other) {
             let message = format!("service {other} uses volume {name}, too");
             return Err(Error::refused(message).hint("remove it first"));
+        }
+    }
+    Ok(())
+}
+
+/// Of the volumes of these services that did not come from Docker.
+pub async fn tell_of_others(it: &mut Move<'_>, progress: &Progress) -> Result<(), Error> {
+    for volume in list(it).await? {
+        let is_stored = volume.spec.as_ref().is_none_or(|spec| spec.options.is_empty());
+        let is_own = volume.services.iter().any(|user| progress.services.contains(user));
+        if is_stored && is_own && progress.folders.iter().all(|folder| folder.volume != volume.name)
+        {
+            it.say(format!("notice: volume {} keeps data that Docker does not get", volume.name));
         }
     }
     Ok(())
