@@ -183,3 +183,18 @@ fn versions_that_no_revision_names_are_forgotten() {
         assert!(matches!(update(&mut fixture, text, true), Err(Refusal::Invalid(_))));
     }
 }
+
+#[test]
+fn new_labels_make_no_new_version() {
+    let mut fixture = Fixture::web();
+    let label = |fixture: &mut Fixture, key: &str| {
+        let (kind, name, labels) = (FileKind::Secret, NAME.into(), [(key.into(), "a".into())].into());
+        fixture.apply(Command::LabelFile { kind, name, labels, at_ms: 2 })
+    };
+    assert!(matches!(label(&mut fixture, "team"), Err(Refusal::NotFound { .. })));
+    create(&mut fixture, "one").unwrap();
+    label(&mut fixture, "team").unwrap();
+    assert!(matches!(label(&mut fixture, "a b"), Err(Refusal::Invalid(_))));
+    let file = fixture.state.file(FileKind::Secret, NAME).unwrap();
+    assert_eq!((file.labels["team"].as_str(), file.newest(), file.updated_at_ms), ("a", 1, 2));
+}

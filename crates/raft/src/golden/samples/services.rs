@@ -198,6 +198,7 @@ pub(super) fn create_with_options() -> Command {
         },
         // Of a later set of commands.
         keep_unhealthy: false,
+        docker_socket: None,
     };
     Command::CreateService { id: ServiceId(103), spec: Arc::new(spec), at_ms: AT_MS }
 }
