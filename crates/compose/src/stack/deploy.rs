@@ -178,8 +178,8 @@ fn restart_policy(part: &Part<'_>, spec: &mut pb::ServiceSpec) -> Result<(), Pro
                 policy.condition = condition.into();
             }
             "delay" => policy.delay_ms = Some(part.parse(milliseconds)?),
-            "max_attempts" => policy.max_attempts = Some(part.parse(count)?),
-            // 0 is Docker's word for no window.
+            // 0 is Docker's word for no limit, and for no window.
+            "max_attempts" => policy.max_attempts = Some(part.parse(count)?).filter(|it| *it > 0),
             "window" => policy.window_ms = Some(part.parse(milliseconds)?).filter(|ms| *ms > 0),
             _ => return Err(unknown(&part, &["condition", "delay", "max_attempts", "window"])),
         }
@@ -195,7 +195,7 @@ pub fn restart(part: &Part<'_>, spec: &mut pb::ServiceSpec) -> Result<(), Proble
         Some((condition, attempts)) => {
             let attempts =
                 digits(attempts).ok_or_else(|| part.refuse("write for example on-failure:3"))?;
-            (condition, Some(attempts))
+            (condition, Some(attempts).filter(|attempts| *attempts > 0))
         }
         None => (text, None),
     };

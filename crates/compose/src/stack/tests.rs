@@ -370,3 +370,11 @@ networks: {x-net: }
     assert_eq!(options.networks[0].network, "shop_x-net");
     assert_eq!(options.networks[0].aliases, ["web"]);
 }
+
+#[test]
+fn zero_attempts_are_no_limit_as_in_docker() {
+    for keys in ["restart: on-failure:0", "deploy: {restart_policy: {max_attempts: 0}}"] {
+        let task = service(&format!("    {keys}\n")).task.unwrap();
+        assert_eq!(task.restart.unwrap().max_attempts, None, "{keys}");
+    }
+}
