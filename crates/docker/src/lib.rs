@@ -16,6 +16,8 @@ mod files;
 mod filters;
 mod find;
 mod frames;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod ids;
 mod images;
 mod lenient;
@@ -24,6 +26,7 @@ mod logs;
 mod mirror;
 mod networks;
 mod nodes;
+mod quotes;
 mod registry;
 mod reply;
 mod retry;

@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::exec::Execs;
 use crate::lists::Lists;
 use crate::mirror::Mirror;
+use crate::quotes;
 use crate::reply::{self, Reply};
 use crate::route::{self, Route};
 
@@ -58,6 +59,7 @@ impl Engine {
 
     /// For a user, who may do all.
     pub async fn serve(&self, connection: impl Connection, caller: Caller) {
+        let Ok(connection) = quotes::encoded(connection).await else { return };
         self.answer_all(http1::Builder::new(), connection, caller, None).await;
     }
 
@@ -67,6 +69,8 @@ impl Engine {
         let mut http = http1::Builder::new();
         http.half_close(true).max_buf_size(TASK_BUFFER_BYTES);
         http.timer(TokioTimer::new()).header_read_timeout(TASK_IDLE_MAX);
+        let begun = tokio::time::timeout(TASK_IDLE_MAX, quotes::encoded(connection)).await;
+        let Ok(Ok(connection)) = begun else { return };
         self.answer_all(http, connection, caller, Some(visit)).await;
     }
 

@@ -57,6 +57,7 @@ pub const TARGETS: &[Target] = &[
     target("flags", "values of clusterctl's flags", texts::flags),
     target("route", "values of --route, printed and read again", routes::flag),
     target("traefik", "Traefik's rules and labels", routes::traefik),
+    target("docker", "requests of Docker's API", cluster_docker::fuzzing::request),
     target("command_line", "clusterctl's whole command line", texts::command_line),
     target("token", "join tokens, ids and roles", texts::token),
     target("backup_target", "targets of backups and their credentials", texts::backup_target),

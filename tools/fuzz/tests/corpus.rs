@@ -86,6 +86,7 @@ replays![
     route,
     router,
     traefik,
+    docker,
     uploaded_chain,
     backup_target,
     log_target,

@@ -188,7 +188,8 @@ fn versions_that_no_revision_names_are_forgotten() {
 fn new_labels_make_no_new_version() {
     let mut fixture = Fixture::web();
     let label = |fixture: &mut Fixture, key: &str| {
-        let (kind, name, labels) = (FileKind::Secret, NAME.into(), [(key.into(), "a".into())].into());
+        let (kind, name, labels) =
+            (FileKind::Secret, NAME.into(), [(key.into(), "a".into())].into());
         fixture.apply(Command::LabelFile { kind, name, labels, at_ms: 2 })
     };
     assert!(matches!(label(&mut fixture, "team"), Err(Refusal::NotFound { .. })));
