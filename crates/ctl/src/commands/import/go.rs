@@ -11,7 +11,7 @@ use cluster_import::moving::progress::{Phase, Progress};
 use super::checks::{self, Plan};
 use super::moving::{Move, line, since};
 use super::{back, docker, errands, files, images, volumes};
-use crate::commands::stack::importing;
+use crate::commands::stack::{importing, stack_of};
 
 pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Error> {
     let mut progress = match progress {
@@ -19,6 +19,7 @@ pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Er
         Some(progress) if progress.phase == Phase::Moved => {
             it.say(format!("{} has moved already", it.name));
             refuse_both_sides(it, &progress).await?;
+            refuse_removed_stack(it, &progress).await?;
             tell_next(it, &progress);
             return it.invocation.printer.data(it.name);
         }
@@ -45,6 +46,18 @@ pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Er
             Err(Error { exit: error.exit, ..Error::refused(message).hint(hint) })
         }
     }
+}
+
+/// After a `stack rm`, the application runs nowhere.
+async fn refuse_removed_stack(it: &mut Move<'_>, progress: &Progress) -> Result<(), Error> {
+    let (name, back) = (it.name, it.command("--back"));
+    let services = it.client.all_services(false).await?;
+    if services.iter().any(|service| stack_of(service) == Some(name)) {
+        return Ok(());
+    }
+    let deploy = line(progress.deploy.iter().map(String::as_str));
+    Err(Error::refused(format!("the stack {name} was removed from the cluster"))
+        .hint(format!("`clusterctl stack deploy {deploy}` starts it here, `{back}` on Docker")))
 }
 
 async fn refuse_to_go_on(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
