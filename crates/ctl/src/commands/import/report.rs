@@ -6,6 +6,7 @@ use cluster_client::Error;
 use cluster_compose::Node;
 use cluster_compose::stack::written_folders;
 use cluster_import::engine::Reader;
+use cluster_import::moving::specs;
 use cluster_import::{Application, Draft, Review, Snapshot, Swarm, files};
 
 use self::view::ReportView;
@@ -85,6 +86,15 @@ fn review(
     docker: &Snapshot,
     all: &[Application],
 ) -> Result<Application, Error> {
+    // Its specs have lost replicas and ports, and so would a file that is written from them.
+    let stopped = application.members.iter().find_map(|member| specs::stopped_by(&member.json));
+    let elsewhere = stopped.filter(|_| !files::has_moved(&application)).map(str::to_owned);
+    if let Some(folder) = elsewhere {
+        application.files = vec![std::path::Path::new(&folder).join("move.json")];
+        let message = "a move has stopped it on Docker; give the --dir of that move";
+        Review::refuse(&mut application, message);
+        return Ok(application);
+    }
     let draft = Draft::of(&mut application, docker);
     let origin = files::provide(&mut application, &draft.root).map_err(|error| {
         Error::refused(format!("writing the Compose file in {}", application.folder.display()))
