@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use cluster_import::moving::progress::{Phase, Progress, Stored as _};
 use cluster_import::{Application, Finding, Kind, Snapshot, Swarm, Weight, files};
 use cluster_input::quote::shortened;
 use serde::Serialize;
@@ -24,6 +25,8 @@ struct ApplicationView {
     name: String,
     kind: Kind,
     has_moved: bool,
+    /// `--go` or `--back` broke off, so it may run nowhere.
+    is_half_moved: bool,
     services: Vec<String>,
     services_that_need_you: Vec<String>,
     files: Vec<String>,
@@ -128,10 +131,12 @@ impl ApplicationView {
                 application.findings.iter().filter(|it| it.weight == Weight::NeedsYou);
             findings.any(|it| it.service.as_ref().is_none_or(|own| own == *key))
         };
+        let progress = Progress::read(&application.folder).ok().flatten();
         Self {
             name: application.name.clone(),
             kind: application.kind,
             has_moved: files::has_moved(application),
+            is_half_moved: progress.is_some_and(|progress| progress.phase != Phase::Moved),
             services_that_need_you: services.iter().filter(needs_you).cloned().collect(),
             services,
             files: application.files.iter().map(|file| file.display().to_string()).collect(),
@@ -147,6 +152,7 @@ impl ApplicationView {
         let all = self.services.len();
         let (run, need) = if all == 1 { ("runs", "needs") } else { ("run", "need") };
         let verdict = match (self.services_that_need_you.len(), self.count(Weight::Difference)) {
+            _ if self.is_half_moved => "half moved; repeat --go or --back".to_owned(),
             _ if self.has_moved => "moved; --back returns it".to_owned(),
             (1, _) if all > 1 => "1 needs you".to_owned(),
             (some @ 2.., _) if some < all => format!("{some} need you"),
