@@ -50,6 +50,15 @@ fn expected(plan: &Plan, kind: ExternalKind, is_there: bool) -> Vec<&Object> {
 
 /// Nothing of the cluster is overwritten, or used in the place of something else without the user's word.
 pub async fn refuse_taken(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
+    let is_absent = |name: &&String| {
+        let mut files = plan.present.secrets.iter().chain(&plan.present.configs);
+        files.all(|file| file.name != **name) && !plan.present.has(ExternalKind::Volume, name)
+    };
+    if let Some(name) = it.args.moving.use_existing.iter().find(is_absent) {
+        let message =
+            format!("--use-existing: the cluster has no secret, config or volume `{name}`");
+        return Err(Error::usage(message).hint("correct the name, or create it first"));
+    }
     for kind in [FileKind::Secret, FileKind::Config] {
         for object in expected(plan, ExternalKind::File(kind), true) {
             let (word, name) = (kind.name(), &object.name);
