@@ -44,7 +44,7 @@ pub struct Args {
     back: bool,
 
     /// With --back: leave Docker's data as it was before the move
-    #[arg(long, requires = "back")]
+    #[arg(long, requires = "back", conflicts_with = "go")]
     keep_old_data: bool,
 
     #[command(flatten)]

@@ -27,11 +27,11 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 pub struct Flags {
     /// With --go: the machine whose data a volume gets, if several have some; `none`: it begins empty
-    #[arg(long, value_name = "VOLUME=NODE", requires = "go", value_parser = choice)]
+    #[arg(long, value_name = "VOLUME=NODE", requires = "go", conflicts_with = "back", value_parser = choice)]
     pub data_from: Vec<(String, String)>,
 
     /// With --go: use the secret, config or volume of this name that the cluster has, instead of Docker's
-    #[arg(long, value_name = "NAME", requires = "go")]
+    #[arg(long, value_name = "NAME", requires = "go", conflicts_with = "back")]
     pub use_existing: Vec<String>,
 
     /// With --go or --back: give up when a task makes no progress for this long
