@@ -96,6 +96,9 @@ pub async fn load(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
         sent.map_err(|error| Error { message: format!("image {name}: {error}"), ..error })?;
         it.say(format!("image {name} is loaded on the workers"));
         if let Some(digest) = digest_everywhere(it, name).await? {
+            if loaded.is_some_and(|(_, before)| before != digest) {
+                it.say(format!("notice: on the workers, {name} was another image until now"));
+            }
             copies.images.insert(name.clone(), (id.clone(), digest));
             copies.write(&it.folder)?;
         }
