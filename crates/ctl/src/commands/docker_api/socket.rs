@@ -21,6 +21,9 @@ pub struct Socket {
 
 impl Socket {
     pub fn listen(path: Option<&Path>) -> Result<Self, Error> {
+        // As `DOCKER_HOST` has it.
+        let bare = path.and_then(Path::to_str).and_then(|text| text.strip_prefix("unix://"));
+        let path = bare.map(Path::new).or(path);
         let path = path.map_or_else(default_path, |path| Ok(path.to_owned()))?;
         let failed = |error: io::Error| {
             Error::refused(format!("listening on {}", path.display()))
