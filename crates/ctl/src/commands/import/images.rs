@@ -94,7 +94,7 @@ pub async fn load(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
         }
         let sent = send(it, name).await;
         sent.map_err(|error| Error { message: format!("image {name}: {error}"), ..error })?;
-        it.say(format!("image {name} is loaded on the workers"));
+        it.say(format!("image {name} is loaded on the workers that are ready"));
         if let Some(digest) = digest_everywhere(it, name).await? {
             if loaded.is_some_and(|(_, before)| before != digest) {
                 it.say(format!("notice: on the workers, {name} was another image until now"));

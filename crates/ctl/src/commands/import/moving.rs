@@ -26,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
-    /// With --go: the machine whose data a volume gets, if several have some; `none`: it begins empty
+    /// With --go: the machine whose data a volume gets, if several have some; `none`: nothing is copied
     #[arg(long, value_name = "VOLUME=NODE", requires = "go", conflicts_with = "back", value_parser = choice)]
     pub data_from: Vec<(String, String)>,
 
