@@ -321,6 +321,15 @@ impl pb::dispatcher_server::Dispatcher for Service {
     }
 
     /// Replies with what it was asked.
+    type ServeDockerStream = futures::stream::Empty<Result<pb::ServeDockerResponse, Status>>;
+
+    async fn serve_docker(
+        &self,
+        _request: Request<tonic::Streaming<pb::ServeDockerRequest>>,
+    ) -> Result<Response<Self::ServeDockerStream>, Status> {
+        Err(Status::unimplemented("this manager has no Docker API"))
+    }
+
     async fn call_hook(
         &self,
         request: Request<pb::CallHookRequest>,
