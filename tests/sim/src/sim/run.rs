@@ -16,8 +16,8 @@ use super::Sim;
 use super::drill::Drill;
 use crate::os;
 
-/// A run takes about a second, of which a busy machine may make many.
-const RUN_MAX: Duration = Duration::from_secs(180);
+/// A run takes some seconds of a processor. Among the other tests it gives way to all, and may wait for many minutes.
+const RUN_MAX: Duration = Duration::from_secs(1200);
 
 /// What to simulate.
 #[derive(Clone, Copy, Debug)]
