@@ -71,9 +71,9 @@ impl Group {
         matches!(self, Self::Successive | Self::Clusters | Self::Machines)
     }
 
-    /// Work that gives way to all others may take as long as they do.
+    /// Work that gives way to clusters may take as long as they all do.
     fn longest_s(self) -> u64 {
-        if self == Self::Patient { 3 * LONGEST_S } else { LONGEST_S }
+        if matches!(self, Self::Pure | Self::Patient) { 3 * LONGEST_S } else { LONGEST_S }
     }
 
     /// Clusters come before whatever runs beside them, and who waits before who works.
