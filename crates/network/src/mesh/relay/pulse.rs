@@ -4,16 +4,15 @@
 //! (`tcp_probe_timer`) counts how long the window stays closed, not how long the peer is silent.
 
 use std::io;
+use std::mem::offset_of;
+use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use nix::sys::socket::getsockopt;
-use nix::{getsockopt_impl, sockopt_impl};
+use nix::errno::Errno;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
-
-sockopt_impl!(TcpInfo, GetOnly, libc::IPPROTO_TCP, libc::TCP_INFO, libc::tcp_info);
 
 /// So many packets may get lost.
 const UNANSWERED: u8 = 3;
@@ -46,15 +45,15 @@ impl PeerWatch {
                 none => none.insert(Box::pin(sleep(period))),
             };
             ready!(next.as_mut().poll(context));
-            let info = match getsockopt(socket, TcpInfo) {
+            let info = match TcpInfo::read(socket) {
                 Ok(info) => info,
-                Err(error) => return Poll::Ready(error.into()),
+                Err(error) => return Poll::Ready(error),
             };
             if is_gone(&info, self.patience) {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }
             // The back-off of probes stays while the reader pauses.
-            if self.sent == sent && info.tcpi_unacked == 0 && info.tcpi_backoff == 0 {
+            if self.sent == sent && info.unacked == 0 && info.backoff == 0 {
                 self.next = None;
             } else {
                 next.as_mut().reset(Instant::now() + period);
@@ -66,8 +65,106 @@ impl PeerWatch {
 
 /// Any packet from the other end resets the probes and the times (`tcp_ack`), and a reader that pauses acknowledges
 /// each probe. Probes come ever more rarely, so one lost acknowledgement means nothing.
-fn is_gone(info: &libc::tcp_info, patience: Duration) -> bool {
-    let heard = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
-    info.tcpi_retransmits.saturating_add(info.tcpi_probes) >= UNANSWERED
+fn is_gone(info: &TcpInfo, patience: Duration) -> bool {
+    let heard = info.last_ack_recv.min(info.last_data_recv);
+    info.retransmits.saturating_add(info.probes) >= UNANSWERED
         && Duration::from_millis(heard.into()) >= patience
+}
+
+/// The fields of the kernel's `struct tcp_info` that [`PeerWatch`] uses.
+#[derive(Debug, PartialEq, Eq)]
+struct TcpInfo {
+    retransmits: u8,
+    probes: u8,
+    backoff: u8,
+    unacked: u32,
+    /// Milliseconds since the last data arrived.
+    last_data_recv: u32,
+    /// Milliseconds since the last acknowledgement arrived.
+    last_ack_recv: u32,
+}
+
+impl TcpInfo {
+    /// Linux appends fields to the structure from release to release, and returns as many bytes as it has. nix's
+    /// `getsockopt` cannot be used, because it panics if the kernel's structure is shorter than libc's.
+    #[expect(unsafe_code, reason = "no safe wrapper accepts a shorter answer")]
+    fn read(socket: &TcpStream) -> io::Result<Self> {
+        let mut buffer = [0_u8; size_of::<libc::tcp_info>()];
+        let mut length = buffer.len() as libc::socklen_t;
+        // SAFETY: The kernel writes at most `length` bytes, which is the size of `buffer`.
+        Errno::result(unsafe {
+            libc::getsockopt(
+                socket.as_raw_fd(),
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                buffer.as_mut_ptr().cast(),
+                &raw mut length,
+            )
+        })?;
+        let parsed = buffer.get(..length as usize).and_then(Self::parse);
+        parsed.ok_or_else(|| {
+            let message = format!("TCP_INFO has the unexpected length {length}");
+            io::Error::new(io::ErrorKind::InvalidData, message)
+        })
+    }
+
+    /// Accepts any length that covers the fields in use.
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let u32_at = |offset: usize| Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?));
+        Some(Self {
+            retransmits: *bytes.get(offset_of!(libc::tcp_info, tcpi_retransmits))?,
+            probes: *bytes.get(offset_of!(libc::tcp_info, tcpi_probes))?,
+            backoff: *bytes.get(offset_of!(libc::tcp_info, tcpi_backoff))?,
+            unacked: u32_at(offset_of!(libc::tcp_info, tcpi_unacked))?,
+            last_data_recv: u32_at(offset_of!(libc::tcp_info, tcpi_last_data_recv))?,
+            last_ack_recv: u32_at(offset_of!(libc::tcp_info, tcpi_last_ack_recv))?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An answer of `length` bytes, with the offsets of linux/tcp.h.
+    fn answer(length: usize) -> Vec<u8> {
+        let mut bytes = vec![0xff; 512];
+        bytes[2..5].copy_from_slice(&[1, 2, 3]);
+        for (offset, value) in [(24, 4_u32), (52, 5), (56, 6)] {
+            bytes[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
+        }
+        bytes.truncate(length);
+        bytes
+    }
+
+    #[test]
+    fn tcp_info_of_older_kernels_is_accepted() {
+        let expected = Some(TcpInfo {
+            retransmits: 1,
+            probes: 2,
+            backoff: 3,
+            unacked: 4,
+            last_data_recv: 5,
+            last_ack_recv: 6,
+        });
+        // Linux 5.14 and 6.1 return 232 bytes, 6.12 returns 248, and 6.18 returns 280.
+        for length in [60, 232, 248, 280] {
+            assert_eq!(TcpInfo::parse(&answer(length)), expected, "{length} bytes");
+        }
+    }
+
+    #[test]
+    fn tcp_info_without_the_used_fields_is_rejected() {
+        for length in 0..60 {
+            assert_eq!(TcpInfo::parse(&answer(length)), None, "{length} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn tcp_info_of_the_running_kernel_is_read() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let info = TcpInfo::read(&socket).unwrap();
+        assert_eq!((info.probes, info.unacked), (0, 0));
+    }
 }
