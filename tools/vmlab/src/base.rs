@@ -12,12 +12,15 @@ use sha2::{Digest, Sha256};
 
 use crate::error::{Error, Result};
 use crate::exec::run;
+use crate::kernel::Kernel;
 use crate::state::{create, remove};
 
 const SUITE: &str = "bookworm";
-/// What a Debian server has, and no more than the packages and the lab need.
+const MIRROR: &str = "http://deb.debian.org/debian";
 const PACKAGES: &[&str] = &[
+    // A minimal Debian server.
     "systemd-sysv",
+    "apparmor",
     "dbus",
     "udev",
     "kmod",
@@ -29,7 +32,17 @@ const PACKAGES: &[&str] = &[
     "openssh-server",
     "initramfs-tools",
     "zstd",
-    "linux-image-cloud-amd64",
+    // Our packages recommend these.
+    "btrfs-progs",
+    "restic",
+    "rsync",
+    // Tests that run inside a machine use these.
+    "busybox-static",
+    "iptables",
+    "iputils-ping",
+    "runc",
+    "socat",
+    "wireguard-tools",
 ];
 const EARLY: &str = include_str!("base/early.sh");
 const LATE: &str = include_str!("base/late.sh");
@@ -45,18 +58,20 @@ pub struct Base {
     /// Private key that gets into the machines; the public one lies beside it.
     pub key: PathBuf,
     stamp: PathBuf,
+    variant: Kernel,
 }
 
 impl Base {
     /// Where it is or will be in this folder.
-    pub fn at(folder: &Path) -> Self {
-        let file = |name: &str| folder.join(name);
+    pub fn at(folder: &Path, variant: Kernel) -> Self {
+        let file = |extension: &str| folder.join(variant.name()).with_extension(extension);
         Self {
-            disk: file("base.raw"),
-            kernel: file("base.kernel"),
-            initrd: file("base.initrd"),
-            key: file("base.key"),
-            stamp: file("base.stamp"),
+            disk: file("raw"),
+            kernel: file("kernel"),
+            initrd: file("initrd"),
+            key: file("key"),
+            stamp: file("stamp"),
+            variant,
         }
     }
 
@@ -64,7 +79,7 @@ impl Base {
     pub fn is_fresh(&self) -> bool {
         let files = [&self.disk, &self.kernel, &self.initrd, &self.key];
         files.iter().all(|file| file.is_file())
-            && fs::read_to_string(&self.stamp).is_ok_and(|stamp| stamp == recipe())
+            && fs::read_to_string(&self.stamp).is_ok_and(|stamp| stamp == recipe(self.variant))
     }
 
     /// Makes it, which takes a minute or two and asks a Debian mirror.
@@ -97,13 +112,15 @@ impl Base {
         let mut command = Command::new("mmdebstrap");
         command
             .args(["--variant=minbase", "--mode=root", "--format=directory", "--quiet"])
-            .arg(format!("--include={}", PACKAGES.join(",")))
+            .arg(format!("--include={},{}", PACKAGES.join(","), self.variant.package()))
             .arg(format!("--essential-hook={}", hook("early.sh", EARLY)?))
-            .arg(format!("--customize-hook={}", hook("late.sh", LATE)?))
-            .arg(SUITE)
-            .arg(&root)
-            .args(mirror);
-        run(&mut command)?;
+            .arg(format!("--customize-hook={}", hook("late.sh", LATE)?));
+        if self.variant == Kernel::Backports {
+            let source = format!("deb {} {SUITE}-backports main", mirror.unwrap_or(MIRROR));
+            let script = format!("echo '{source}' >\"$1/etc/apt/sources.list.d/backports.list\"");
+            command.arg(format!("--setup-hook={}", hook("backports.sh", &script)?));
+        }
+        run(command.arg(SUITE).arg(&root).args(mirror))?;
 
         take_only(&root.join("boot"), "vmlinuz-", &self.kernel)?;
         take_only(&root.join("boot"), "initrd.img-", &self.initrd)?;
@@ -117,7 +134,7 @@ impl Base {
             .arg(&disk))?;
         fs::rename(&disk, &self.disk)
             .map_err(|source| Error::file("moving the image to", &self.disk, source))?;
-        fs::write(&self.stamp, recipe())
+        fs::write(&self.stamp, recipe(self.variant))
             .map_err(|source| Error::file("writing", &self.stamp, source))
     }
 
@@ -131,9 +148,9 @@ impl Base {
 }
 
 /// Changes when an image must be made anew.
-fn recipe() -> String {
+fn recipe(kernel: Kernel) -> String {
     let mut hash = Sha256::new();
-    for part in [SUITE, &PACKAGES.join(","), EARLY, LATE, &SIZE.to_string()] {
+    for part in [SUITE, &PACKAGES.join(","), kernel.package(), EARLY, LATE, &SIZE.to_string()] {
         hash.update(part);
         hash.update([0]);
     }
@@ -164,14 +181,16 @@ mod tests {
     #[test]
     fn an_image_of_another_recipe_is_not_fresh() {
         let folder = tempfile::tempdir().unwrap();
-        let base = Base::at(folder.path());
+        let base = Base::at(folder.path(), Kernel::Debian);
         for file in [&base.disk, &base.kernel, &base.initrd, &base.key] {
             fs::write(file, "").unwrap();
         }
         assert!(!base.is_fresh(), "no stamp");
         fs::write(&base.stamp, "another").unwrap();
         assert!(!base.is_fresh(), "another stamp");
-        fs::write(&base.stamp, recipe()).unwrap();
+        fs::write(&base.stamp, recipe(Kernel::Backports)).unwrap();
+        assert!(!base.is_fresh(), "another kernel");
+        fs::write(&base.stamp, recipe(Kernel::Debian)).unwrap();
         assert!(base.is_fresh());
         fs::remove_file(&base.initrd).unwrap();
         assert!(!base.is_fresh(), "a file is missing");

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::accelerator::{self, Accelerator};
 use crate::base::Base;
 use crate::error::{Error, Result};
+use crate::kernel::Kernel;
 use crate::machine::{self, Machine};
 use crate::state::{self, Folder, State, create, remove};
 use crate::{network, qemu, ssh};
@@ -23,6 +24,9 @@ pub struct Options {
     pub managers: usize,
     pub workers: usize,
     pub memory_mb: u32,
+    /// Virtual CPUs of each machine.
+    pub cpus: u32,
+    pub kernel: Kernel,
     /// Found out by a test boot unless given.
     pub accelerator: Option<Accelerator>,
     /// Where Debian packages come from; mmdebstrap's own choice unless given.
@@ -55,7 +59,7 @@ impl VmLab {
         if folder.load()?.is_some() {
             return Ok(());
         }
-        make_base(&Base::at(folder.root()), options, say)
+        make_base(&Base::at(folder.root(), options.kernel), options, say)
     }
 
     /// Starts what is missing of it and returns when every machine lets us in; `say` is told what
@@ -66,7 +70,7 @@ impl VmLab {
         let _lock = folder.lock()?;
         state::claim(folder.root())?;
         let machines = machine::all(options.managers, options.workers)?;
-        let base = Base::at(folder.root());
+        let base = Base::at(folder.root(), options.kernel);
         let before = folder.load()?;
         if before.is_none() {
             // What an interrupted start left; without its state nobody can use it.
@@ -94,6 +98,8 @@ impl VmLab {
                 managers: options.managers,
                 workers: options.workers,
                 memory_mb: options.memory_mb,
+                cpus: options.cpus,
+                kernel: options.kernel,
                 ..state.clone()
             };
             if wanted != state {
@@ -112,6 +118,8 @@ impl VmLab {
                 managers: options.managers,
                 workers: options.workers,
                 memory_mb: options.memory_mb,
+                cpus: options.cpus,
+                kernel: options.kernel,
                 accelerator,
                 id: rand::random(),
             }
@@ -144,7 +152,7 @@ impl VmLab {
         let folder = Folder::new(folder);
         let state = folder.load()?.ok_or(Error::NotUp)?;
         let machines = machine::all(state.managers, state.workers)?;
-        let base = Base::at(folder.root());
+        let base = Base::at(folder.root(), state.kernel);
         Ok(Self { folder, base, state, machines })
     }
 
@@ -154,7 +162,9 @@ impl VmLab {
         let lock = folder.lock()?;
         clear(&folder)?;
         if with_base {
-            Base::at(folder.root()).remove()?;
+            for kernel in Kernel::ALL {
+                Base::at(folder.root(), kernel).remove()?;
+            }
             remove(&folder.logs())?;
         }
         drop(lock);

@@ -80,7 +80,10 @@ pub(crate) fn all(managers: usize, workers: usize) -> Result<Vec<Machine>> {
         let numbers = 1..=u8::try_from(count).unwrap_or(u8::MAX);
         Ok(numbers.map(move |number| Machine { role, number }))
     };
-    let managers = numbered(Role::Manager, "--managers", managers, MOST_MANAGERS)?;
+    // A lab that only runs tests in one machine has no manager.
+    let managers =
+        (managers > 0).then(|| numbered(Role::Manager, "--managers", managers, MOST_MANAGERS));
+    let managers = managers.transpose()?.into_iter().flatten();
     let workers = numbered(Role::Worker, "--workers", workers, MOST_WORKERS)?;
     Ok(managers.chain(workers).collect())
 }
@@ -107,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_size_that_cannot_be_names_its_option() {
-        assert!(all(0, 1).unwrap_err().to_string().starts_with("--managers: 0"));
+        assert_eq!(all(0, 1).unwrap().len(), 1);
         assert!(all(1, 0).unwrap_err().to_string().starts_with("--workers: 0"));
         assert!(all(8, 1).unwrap_err().to_string().contains("from 1 to 7"));
     }

@@ -80,7 +80,7 @@ fn arguments(folder: &Folder, base: &Base, state: &State, machine: &Machine) -> 
     let mut add = |name: &str, value: String| args.extend([name.to_owned(), value]);
     add("-name", name.clone());
     add("-M", "q35".to_owned());
-    add("-smp", "1".to_owned());
+    add("-smp", state.cpus.to_string());
     add("-m", state.memory_mb.to_string());
     add("-kernel", path(&base.kernel));
     add("-initrd", path(&base.initrd));
@@ -154,6 +154,7 @@ pub(crate) fn cut(folder: &Folder, name: &str) -> Result<()> {
 mod tests {
     use super::*;
     use crate::accelerator::Accelerator;
+    use crate::kernel::Kernel;
     use crate::machine::Role;
 
     fn machine() -> Machine {
@@ -176,11 +177,13 @@ mod tests {
     #[test]
     fn qemu_gets_each_option_with_its_value() {
         let folder = Folder::new(Path::new("/lab,1"));
-        let base = Base::at(Path::new("/lab,1"));
+        let base = Base::at(Path::new("/lab,1"), Kernel::Debian);
         let state = State {
             managers: 1,
             workers: 2,
             memory_mb: 640,
+            cpus: 2,
+            kernel: Kernel::Debian,
             accelerator: Accelerator::Emulation,
             id: 1,
         };
@@ -190,7 +193,8 @@ mod tests {
             args[place + 1].as_str()
         };
         assert_eq!(value("-m"), "640");
-        assert_eq!(value("-kernel"), "/lab,1/base.kernel");
+        assert_eq!(value("-kernel"), "/lab,1/debian.kernel");
+        assert_eq!(value("-smp"), "2");
         assert!(value("-drive").starts_with("file=/lab,,1/run/worker-2/disk.qcow2,"));
         assert!(value("-netdev").contains("ifname=tap22,"));
         assert_eq!(value("-qmp"), "unix:/run/cluster-vm-lab/worker-2.qmp,server=on,wait=off");

@@ -146,14 +146,16 @@ fn greets(address: SocketAddr) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::Kernel;
     use crate::machine::Role;
 
     #[test]
     fn a_machine_is_found_by_its_name() {
-        let (folder, base) = (Folder::new(Path::new("/lab")), Base::at(Path::new("/lab")));
+        let (folder, base) =
+            (Folder::new(Path::new("/lab")), Base::at(Path::new("/lab"), Kernel::Debian));
         let text = config(&folder, &base, &[Machine { role: Role::Manager, number: 1 }]);
         assert!(text.starts_with("Host manager-1\n  HostName 10.78.0.11\nHost *\n"), "{text}");
-        assert!(text.contains("IdentityFile \"/lab/base.key\""));
+        assert!(text.contains("IdentityFile \"/lab/debian.key\""));
         // The program's own placeholder, not ours.
         assert!(text.contains("ControlPath /run/cluster-vm-lab/%n.ssh"));
     }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::accelerator::Accelerator;
 use crate::error::{Error, Result};
+use crate::kernel::Kernel;
 
 /// Sockets, whose paths must be short, and whose the lab is.
 const RUN: &str = "/run/cluster-vm-lab";
@@ -19,6 +20,8 @@ pub(crate) struct State {
     pub(crate) managers: usize,
     pub(crate) workers: usize,
     pub(crate) memory_mb: u32,
+    pub(crate) cpus: u32,
+    pub(crate) kernel: Kernel,
     pub(crate) accelerator: Accelerator,
     /// Makes the machines' ids differ from those of other labs.
     pub(crate) id: u64,
@@ -26,7 +29,11 @@ pub(crate) struct State {
 
 impl State {
     pub(crate) fn size(&self) -> String {
-        format!("{} managers and {} workers of {} MB", self.managers, self.workers, self.memory_mb)
+        let Self { managers, workers, memory_mb, cpus, kernel, .. } = self;
+        format!(
+            "{managers} managers and {workers} workers with {memory_mb} MB, {cpus} CPUs and the {} kernel",
+            kernel.name()
+        )
     }
 }
 
@@ -182,6 +189,8 @@ mod tests {
             managers: 3,
             workers: 2,
             memory_mb: 512,
+            cpus: 2,
+            kernel: Kernel::Backports,
             accelerator: Accelerator::Emulation,
             id: u64::MAX,
         };

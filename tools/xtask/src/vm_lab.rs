@@ -6,6 +6,8 @@
 
 mod drill;
 mod form;
+mod guest_tests;
+mod qemu;
 mod visit;
 
 use std::fs;
@@ -13,15 +15,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use cluster_vmlab::{Accelerator, Options, VmLab};
+use clap::builder::RangedU64ValueParser;
+use cluster_vmlab::{Accelerator, Kernel, Options, VmLab};
 use nix::sys::signal::{SigSet, Signal};
 
 use crate::cargo;
 use crate::phases::Phases;
-use crate::setup;
 
-/// Enough for a system, a daemon and some containers.
-const MEMORY_MB: u32 = 640;
+/// Enough for a system, a daemon, some containers and restic.
+const MEMORY_MB: u32 = 1024;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -35,6 +37,8 @@ enum Command {
     Up(Up),
     /// Run the drill on the lab that is up; ends at the first step that fails.
     Test(drill::Args),
+    /// Run the tests that depend on the kernel inside one new machine.
+    CargoTest(guest_tests::Args),
     /// Show the machines.
     Status,
     /// Run a command on a machine, or get a shell there.
@@ -58,13 +62,23 @@ enum Command {
 
 #[derive(clap::Args)]
 struct Up {
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     managers: usize,
     #[arg(long, default_value_t = 2)]
     workers: usize,
     /// Memory of each machine, in MB.
     #[arg(long, default_value_t = MEMORY_MB)]
     memory: u32,
+    /// Virtual CPUs of each machine.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    cpus: u32,
+    /// The kernel that the machines boot.
+    #[arg(long, value_enum, default_value = "debian")]
+    kernel: KernelChoice,
+    /// How long a silent worker counts as alive; only a new cluster takes it [default: 20s under
+    /// emulation, otherwise that of `cluster-manager init`].
+    #[arg(long, value_name = "DURATION")]
+    lease: Option<String>,
     /// Folder with the packages [default: `debian` in the target folder, where `cargo xtask deb`
     /// puts them].
     #[arg(long)]
@@ -86,11 +100,29 @@ enum Acceleration {
     Emulation,
 }
 
+#[derive(Clone, Copy, clap::ValueEnum)]
+enum KernelChoice {
+    /// The kernel of Debian 12 (Linux 6.1).
+    Debian,
+    /// The kernel of Debian 12's backports.
+    Backports,
+}
+
+impl From<KernelChoice> for Kernel {
+    fn from(choice: KernelChoice) -> Self {
+        match choice {
+            KernelChoice::Debian => Self::Debian,
+            KernelChoice::Backports => Self::Backports,
+        }
+    }
+}
+
 pub fn run(args: &Args) -> Result<()> {
     let folder = cargo::metadata()?.target_directory.join("vm-lab");
     match &args.command {
         Command::Up(args) => up(&folder, args),
         Command::Test(args) => drill::run(&folder, args),
+        Command::CargoTest(args) => guest_tests::run(&folder, args),
         Command::Status => status(&folder),
         Command::Ssh { machine, command } => {
             let script = (!command.is_empty()).then(|| command.join(" "));
@@ -113,11 +145,7 @@ pub fn run(args: &Args) -> Result<()> {
 
 fn up(folder: &Path, args: &Up) -> Result<()> {
     let mut phases = Phases::new();
-    phases.run("set-up", || {
-        setup::ensure(&[setup::LAB, setup::MACHINES])?;
-        // Packages of another release may have had to go for those.
-        setup::ensure(&[setup::LAB, setup::MACHINES])
-    })?;
+    phases.run("set-up", qemu::ensure)?;
     let packages = if args.plain {
         None
     } else {
@@ -134,6 +162,8 @@ fn up(folder: &Path, args: &Up) -> Result<()> {
         managers: args.managers,
         workers: args.workers,
         memory_mb: args.memory,
+        cpus: args.cpus,
+        kernel: args.kernel.into(),
         accelerator: args.accelerator.map(|accelerator| match accelerator {
             Acceleration::Kvm => Accelerator::Kvm,
             Acceleration::Emulation => Accelerator::Emulation,
@@ -146,7 +176,7 @@ fn up(folder: &Path, args: &Up) -> Result<()> {
     end_on_interrupt(folder, existed)?;
     let lab = phases.run("machines", || Ok(VmLab::up(&options, &mut say)?))?;
     if let Some(packages) = packages {
-        let formed = phases.run("cluster", || form::form(&lab, &packages));
+        let formed = phases.run("cluster", || form::form(&lab, &packages, args.lease.as_deref()));
         if let Err(error) = formed {
             let logs = form::save_logs(&lab)?;
             eprintln!("what the machines said is in {}", logs.display());

@@ -24,6 +24,16 @@ EOF
 install -d -m 0700 "$root/root/.ssh"
 install -m 0600 "$public_key" "$root/root/.ssh/authorized_keys"
 
+# Docker's command line without its daemon, and outside PATH: the drill runs it in a task.
+(
+    cd "$root/tmp"
+    APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get download --quiet --quiet docker.io
+    mkdir -p "$root/usr/lib/vm-lab"
+    dpkg-deb --fsys-tarfile docker.io_*.deb |
+        tar --extract --directory "$root/usr/lib/vm-lab" --strip-components 3 ./usr/bin/docker
+    rm docker.io_*.deb
+)
+
 : >"$root/etc/machine-id"
 rm -f "$root/var/lib/dbus/machine-id" "$root/etc/hostname" "$root/etc/resolv.conf"
 printf '127.0.0.1 localhost\n::1 localhost ip6-localhost\n' >"$root/etc/hosts"

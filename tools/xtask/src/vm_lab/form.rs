@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use cluster_vmlab::{Machine, Role, VmLab};
+use cluster_vmlab::{Accelerator, Machine, Role, VmLab};
 use serde_json::Value;
 
 use crate::cargo;
@@ -23,6 +23,8 @@ const FOLDER: &str = "/root/deploy";
 /// On a file system that a power cut empties.
 const TOKEN: &str = "/run/cluster-join-token";
 const MANAGER_PORT: u16 = 7100;
+/// An emulated worker takes about 14 s to restart, and must not count as down meanwhile.
+const EMULATED_LEASE: &str = "20s";
 const READY_WITHIN: Duration = Duration::from_secs(60);
 
 /// The packages of one build.
@@ -82,14 +84,14 @@ fn choose(names: &[String]) -> Result<Vec<&String>> {
 }
 
 /// Installs, joins, and waits until all nodes are ready.
-pub fn form(lab: &VmLab, packages: &Packages) -> Result<()> {
+pub fn form(lab: &VmLab, packages: &Packages, lease: Option<&str>) -> Result<()> {
     let begin = Instant::now();
     keep_packages(lab, packages)?;
     each(lab.machines(), |machine| install(lab, machine, packages))?;
     tell(begin, "packages are installed");
 
     let [first, others @ ..] = lab.machines() else { bail!("a lab has machines") };
-    join(lab, first, None)?;
+    init(lab, first, lease)?;
     tell(begin, &format!("{} has begun the cluster", first.name()));
     let tokens =
         Tokens { manager: token(lab, first, "manager")?, worker: token(lab, first, "worker")? };
@@ -97,10 +99,10 @@ pub fn form(lab: &VmLab, packages: &Packages) -> Result<()> {
     let (managers, workers): (Vec<_>, Vec<_>) =
         others.iter().cloned().partition(|machine| machine.role == Role::Manager);
     for machine in &managers {
-        join(lab, machine, Some(&tokens.manager))?;
+        join(lab, machine, &tokens.manager)?;
         tell(begin, &format!("{} has joined", machine.name()));
     }
-    each(&workers, |machine| join(lab, machine, Some(&tokens.worker)))?;
+    each(&workers, |machine| join(lab, machine, &tokens.worker))?;
     tell(begin, "the workers have joined");
 
     export(lab, first, packages)?;
@@ -156,21 +158,28 @@ fn role(machine: &Machine) -> &'static str {
     }
 }
 
-/// Begins the cluster, or joins it with a token.
-fn join(lab: &VmLab, machine: &Machine, token: Option<&str>) -> Result<()> {
-    let name = machine.name();
-    let mut script =
-        format!("sh {FOLDER}/provision/join.sh {} {}", role(machine), machine.address());
-    if let Some(token) = token {
-        lab.script_with_input(&name, &format!("umask 077; cat >{TOKEN}"), token.as_bytes())?;
-        let managers: Vec<String> = managers(lab)
-            .filter(|manager| *manager != machine)
-            .map(|manager| format!("{}:{MANAGER_PORT}", manager.address()))
-            .collect();
-        // Those that have not joined yet do not answer, and the next one is asked.
-        script.push_str(&format!(" {TOKEN} {}", managers.join(" ")));
-    }
-    lab.script(&name, &script)?;
+fn init(lab: &VmLab, machine: &Machine, lease: Option<&str>) -> Result<()> {
+    let emulated = lab.accelerator() == Accelerator::Emulation;
+    let lease = lease.or(emulated.then_some(EMULATED_LEASE)).unwrap_or_default();
+    let address = machine.address();
+    let script = format!("CLUSTER_LEASE='{lease}' sh {FOLDER}/provision/join.sh manager {address}");
+    lab.script(&machine.name(), &script)?;
+    Ok(())
+}
+
+fn join(lab: &VmLab, machine: &Machine, token: &str) -> Result<()> {
+    let (name, role, address) = (machine.name(), role(machine), machine.address());
+    lab.script_with_input(&name, &format!("umask 077; cat >{TOKEN}"), token.as_bytes())?;
+    // Managers that have not joined yet do not answer, and the next one is asked.
+    let managers: Vec<String> = managers(lab)
+        .filter(|manager| *manager != machine)
+        .map(|manager| format!("{}:{MANAGER_PORT}", manager.address()))
+        .collect();
+    let managers = managers.join(" ");
+    lab.script(
+        &name,
+        &format!("sh {FOLDER}/provision/join.sh {role} {address} {TOKEN} {managers}"),
+    )?;
     Ok(())
 }
 
