@@ -17,6 +17,7 @@ mod kernel;
 pub mod mesh;
 pub mod metrics;
 pub mod names;
+mod restart;
 pub mod router;
 
 pub use bridge::SubnetError;

@@ -140,7 +140,10 @@ impl Channel {
         });
         // It ends with the connection, and that with the last flow that uses it.
         let answers = Arc::downgrade(&channel);
+        // After a panic too, the channel must count as closed, so that new flows open another one.
+        let close = channel.closed.clone().drop_guard();
         tokio::spawn(async move {
+            let _close = close;
             while let Some(frame) = come.recv().await {
                 let Some(channel) = answers.upgrade() else { return };
                 match frame {

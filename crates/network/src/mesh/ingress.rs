@@ -27,6 +27,7 @@ use super::dial::{self, StreamLeg};
 use super::preamble::{LEN, Preamble, Status};
 use super::relay;
 use super::tls::BoxStream;
+use crate::restart::restart_on_panic;
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// After ingress has closed a connection, for its last bytes to leave and the task to close in order.
@@ -47,7 +48,8 @@ pub(super) fn start(core: &Arc<Core>, socket: &IngressSocket) -> DropGuard {
     serving.spawn(cancel.clone().run_until_cancelled_owned(async move {
         loop {
             if let Ok(listener) = &opened {
-                return accept_each(&core, listener, socket.uid).await;
+                let accept = || accept_each(&core, listener, socket.uid);
+                return restart_on_panic("ingress socket", accept).await;
             }
             sleep(core.config.limits.backoff).await;
             opened = unix::listen_for(&socket.path, socket.uid);

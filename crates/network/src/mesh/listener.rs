@@ -18,6 +18,7 @@ use super::inbox::Inbox;
 use super::ports::{Port, Protocol, Source};
 use super::socket::{self, guard_client, reset_on_close};
 use super::{datagrams, host, relay};
+use crate::restart::restart_on_panic;
 
 /// Where a port leads.
 #[derive(Debug, Clone)]
@@ -52,7 +53,8 @@ impl Listener {
                     () = cancel.cancelled() => return,
                     opened = opened(&core, port, first, &error) => opened,
                 };
-                take(&core, port, &leads, opened, &cancel).await;
+                let serve = || take(&core, port, &leads, opened.clone(), &cancel);
+                restart_on_panic("published port", serve).await;
             }
         });
         Listener { cancel, task, error }
@@ -70,6 +72,7 @@ impl Listener {
 }
 
 /// An open port.
+#[derive(Clone)]
 enum Opened {
     Streams(Arc<TcpListener>),
     Datagrams(Arc<Inbox>),

@@ -20,10 +20,15 @@ use super::socket::guard_peer;
 use super::table::Via;
 use super::tls::BoxStream;
 use super::{data, datagrams, dial, relay};
+use crate::restart::restart_on_panic;
 
 pub(super) async fn run(core: Arc<Core>, listener: Arc<TcpListener>) {
+    restart_on_panic("mesh port", || accept(&core, &listener)).await;
+}
+
+async fn accept(core: &Arc<Core>, listener: &TcpListener) {
     let permits = Arc::new(Semaphore::new(core.config.limits.mesh_connections));
-    accept_each(&listener, &permits, &core.closing, |stream, permit| {
+    accept_each(listener, &permits, &core.closing, |stream, permit| {
         let (serving, core) = (&core.serving, core.clone());
         serving.spawn(async move {
             tokio::select! {

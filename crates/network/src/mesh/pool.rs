@@ -24,6 +24,7 @@ use super::endpoints::Backend;
 use super::preamble::{LEN, PING};
 use super::table::Suspect;
 use super::tls::BoxStream;
+use crate::restart::restart_on_panic;
 
 #[derive(Default)]
 pub(super) struct Pools(Mutex<HashMap<String, Arc<Pool>>>);
@@ -154,7 +155,7 @@ pub(super) async fn exchange(
 
 async fn keep(core: Arc<Core>, pool: Arc<Pool>) {
     tokio::select! {
-        () = keep_ready(&core, &pool) => {}
+        () = restart_on_panic("connection pool", || keep_ready(&core, &pool)) => {}
         () = pool.retired.cancelled() => {}
     }
     lock(&pool.idle).clear();

@@ -6,10 +6,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
+use futures::FutureExt;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, bind, setsockopt, socket, sockopt,
@@ -23,6 +25,7 @@ use super::core::Prober;
 use super::frame::Frame;
 use super::{DIRECT, Device};
 use crate::kernel::netns;
+use crate::restart::restart_on_panic;
 
 /// After the device failed.
 const RETRY: Duration = Duration::from_secs(2);
@@ -48,7 +51,10 @@ impl Probes {
     /// Called in the router's namespace. Sends no probes yet.
     pub fn begin(router: OwnedFd) -> Self {
         let shared = Arc::new(Shared::default());
-        let task = tokio::spawn(run(router, shared.clone()));
+        let task = tokio::spawn({
+            let shared = shared.clone();
+            async move { restart_on_panic("direct way probes", || run(&router, &shared)).await }
+        });
         Probes { shared, task }
     }
 
@@ -136,14 +142,18 @@ impl Shared {
     }
 }
 
-async fn run(router: OwnedFd, shared: Arc<Shared>) {
+async fn run(router: &OwnedFd, shared: &Shared) {
     loop {
         let Some(index) = shared.index() else {
             shared.changed.notified().await;
             continue;
         };
         let served = match netns::within(router.as_fd(), move || open(index)).await {
-            Ok(socket) => serve(&socket, index, &shared).await,
+            // Without probes a peer would count as reached for ever, so a panic closes the way like any failure.
+            Ok(socket) => {
+                let served = AssertUnwindSafe(serve(&socket, index, shared)).catch_unwind().await;
+                served.unwrap_or_else(|_| Err(io::Error::other("probing panicked")))
+            }
             Err(error) => Err(error),
         };
         if let Err(error) = served {
