@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Once;
 
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, setsockopt, socket,
@@ -12,6 +13,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 
 use super::family::Family;
 use super::netfilter::conntrack::Direction;
+use super::netfilter::elements::outcome;
 use super::netfilter::{ACKNOWLEDGE, DONE, DUMP, ERROR, REQUEST, message, next_message, send};
 
 /// Messages and structures of sock_diag.h and inet_diag.h.
@@ -31,8 +33,10 @@ const OPEN: u32 = 0xfff & !(1 << 10 | 1 << 6 | 1 << 7);
 /// The kernel answers at once.
 const PATIENCE: i64 = 5;
 
+static WARN_UNSUPPORTED: Once = Once::new();
+
 /// Ends the streams from the namespace of the calling thread that `are_over`. Their programs get an error, even if they
-/// only wait. Older kernels may not know how.
+/// only wait. A kernel that cannot do this is logged once.
 pub fn abort(family: Family, are_over: impl Fn(&Direction) -> bool) -> io::Result<()> {
     let (kind, protocol) = (SockType::Raw, SockProtocol::NetlinkSockDiag);
     let open = || {
@@ -49,13 +53,27 @@ pub fn abort(family: Family, are_over: impl Fn(&Direction) -> bool) -> io::Resul
                 let which = [&u32::MAX.to_ne_bytes()[..], &found[ENDS]].concat();
                 let flags = REQUEST | ACKNOWLEDGE;
                 send(&destroy, &message(DESTROY, flags, [number, STREAM, 0, 0], &which))?;
-                // It may have ended by itself.
-                recv(destroy.as_raw_fd(), &mut [0; 4096], MsgFlags::empty())?;
+                let mut answer = [0; 4096];
+                let length = recv(destroy.as_raw_fd(), &mut answer, MsgFlags::empty())?;
+                // Other errors mean that the connection has ended by itself.
+                if is_unsupported(&answer[..length]) {
+                    WARN_UNSUPPORTED.call_once(|| {
+                        tracing::warn!(
+                            "the kernel lacks CONFIG_INET_DIAG_DESTROY: connections to lost nodes stay open until \
+                             they time out"
+                        );
+                    });
+                }
             }
             Ok(())
         })?;
     }
     Ok(())
+}
+
+/// Whether the answer to `SOCK_DESTROY` says that the kernel was built without it.
+fn is_unsupported(answer: &[u8]) -> bool {
+    outcome(answer).is_err_and(|error| error.raw_os_error() == Some(libc::EOPNOTSUPP))
 }
 
 fn each(list: &OwnedFd, mut work: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
@@ -119,6 +137,14 @@ mod tests {
         assert_eq!(spared.read(&mut [0]).expect("another connection goes on"), 0);
         let _client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("it listens");
         server.accept().expect("it accepts");
+    }
+
+    #[test]
+    fn only_eopnotsupp_means_that_the_kernel_cannot_destroy_sockets() {
+        for (code, expected) in [(0, false), (libc::ENOENT, false), (libc::EOPNOTSUPP, true)] {
+            let answer = message(ERROR, 0, (-code).to_ne_bytes(), &[0; HEADER]);
+            assert_eq!(is_unsupported(&answer), expected, "error {code}");
+        }
     }
 
     #[test]
