@@ -9,6 +9,9 @@ use super::subnet::Subnet;
 
 /// Keeps this machine from routing between its other networks. One for all workers of the machine, so it
 /// knows all their bridges.
+///
+/// Its sets and its chain have no `cl_` prefix. Unlike the other tables it is never replaced: it is a record that
+/// workers of earlier releases read by these names, after a downgrade too.
 pub const GUARD: &str = "cluster_guard";
 
 /// The set of [`GUARD`] with the devices by which packets of others may come, as somebody had them forward before us.
@@ -38,13 +41,13 @@ pub fn rules(table: &str, bridge: &str, subnet: Subnet) -> String {
         "table ip {table}\n\
          delete table ip {table}\n\
          table ip {table} {{\n\
-         \tchain forward {{\n\
+         \tchain cl_forward {{\n\
          \t\ttype filter hook forward priority 0; policy accept;\n\
          \t\tiifname \"{bridge}\" oifname != \"{bridge}\" ct state invalid drop\n\
          \t\toifname \"{bridge}\" iifname != \"{bridge}\" ct state established,related accept\n\
          \t\toifname \"{bridge}\" iifname != \"{bridge}\" drop\n\
          \t}}\n\
-         \tchain postrouting {{\n\
+         \tchain cl_postrouting {{\n\
          \t\ttype nat hook postrouting priority 100; policy accept;\n\
          \t\tip saddr {subnet} oifname != \"{bridge}\" masquerade fully-random\n\
          \t}}\n\
@@ -61,14 +64,14 @@ pub fn rules(table: &str, bridge: &str, subnet: Subnet) -> String {
 pub fn untranslated(table: &str) -> String {
     format!(
         "table ip {table} {{\n\
-         \tchain untranslated {{\n\
+         \tchain cl_untranslated {{\n\
          \t\tsocket transparent 0 accept\n\
          \t\tsocket transparent 1 accept\n\
          \t\tdrop\n\
          \t}}\n\
-         \tchain input {{\n\
+         \tchain cl_input {{\n\
          \t\ttype filter hook input priority 0; policy accept;\n\
-         \t\tct state invalid tcp flags & (fin | rst) == 0x0 goto untranslated\n\
+         \t\tct state invalid tcp flags & (fin | rst) == 0x0 goto cl_untranslated\n\
          \t}}\n\
          }}\n"
     )

@@ -1,4 +1,9 @@
 //! Running `nft`, and programs like it, as this process has no other way to write rules.
+//!
+//! The names of our chains, sets and maps begin with `cl_`. A keyword of nft cannot be a name, and its releases add
+//! keywords, as 1.1.6 added `tunnel`.
+//!
+//! `nft` is looked up in `PATH`. To test another release, put its directory first in the `PATH` of this crate's tests.
 
 use std::io;
 use std::process::Stdio;

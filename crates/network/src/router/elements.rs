@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use super::batch::{Batch, Change, Element, Field};
 use super::device;
-use super::rules::{SETS, map};
+use super::rules::{FIRST_SLOT, SETS, map};
 use super::slots::{SIZES, Slots, slots};
 use super::wanted::{Carrier, Wanted};
 use crate::kernel::family::Family;
@@ -32,31 +32,31 @@ impl Elements {
         for (id, task) in &wanted.tasks {
             for (_, address) in &task.addresses {
                 let address = Field::Address(*address);
-                add("from", &[Field::Device(device(id)), address.clone()]);
-                add("tasks", std::slice::from_ref(&address));
-                add("self", &[address.clone(), address]);
+                add("cl_from", &[Field::Device(device(id)), address.clone()]);
+                add("cl_tasks", std::slice::from_ref(&address));
+                add("cl_self", &[address.clone(), address]);
             }
         }
         for block in wanted.own().iter().flat_map(|node| &node.blocks) {
-            add("here", &[Field::Range(*block)]);
+            add("cl_here", &[Field::Range(*block)]);
         }
         for (_, block, carrier) in wanted.far_blocks() {
             let set = match carrier {
-                Carrier::Clear => "blocks",
-                Carrier::Encrypted(_) => "encrypted",
+                Carrier::Clear => "cl_blocks",
+                Carrier::Encrypted(_) => "cl_encrypted",
             };
             add(set, &[Field::Range(block)]);
         }
         for subnet in wanted.inside() {
-            add("inside", &[Field::Range(subnet)]);
+            add("cl_inside", &[Field::Range(subnet)]);
         }
         for network in wanted.networks.values() {
             for one in &network.subnets {
                 if !network.internal {
-                    add("outward", &[Field::Range(*one)]);
+                    add("cl_outward", &[Field::Range(*one)]);
                 }
                 for other in &network.subnets {
-                    add("same", &[Field::Range(*one), Field::Range(*other)]);
+                    add("cl_same", &[Field::Range(*one), Field::Range(*other)]);
                 }
             }
         }
@@ -96,7 +96,7 @@ impl Elements {
         let nothing = BTreeSet::new();
         let blocks = |elements: &Elements| -> BTreeSet<Element> {
             let sets =
-                ["blocks", "encrypted"].map(|set| elements.sets.get(set).unwrap_or(&nothing));
+                ["cl_blocks", "cl_encrypted"].map(|set| elements.sets.get(set).unwrap_or(&nothing));
             sets.into_iter().flatten().cloned().collect()
         };
         let mut lost = Vec::new();
@@ -174,7 +174,7 @@ fn numbers(
         those.is_none_or(|those| those.tasks.get(*number as usize) != Some(*task))
     };
     let elements = (0..).zip(&these.tasks).filter(differs).map(|(number, task)| Element {
-        key: vec![Field::Address(service), Field::Number(number)],
+        key: vec![Field::Address(service), Field::Number(FIRST_SLOT + number)],
         leads_to: Some(*task),
     });
     Some(Change::new(is_new, &map(SIZES[these.map]), elements))
@@ -189,15 +189,18 @@ mod tests {
     fn networks_that_a_task_is_in_are_all_that_it_may_reach() {
         let found = Elements::of(&sample::wanted()).sets;
         let listed = |set: &str| found[set].iter().map(Element::to_string).collect::<Vec<_>>();
-        assert_eq!(listed("same"), ["10.1.0.0/24 . 10.1.0.0/24", "10.2.0.0/24 . 10.2.0.0/24"]);
-        assert_eq!(listed("outward"), ["10.1.0.0/24"]);
-        assert_eq!(listed("blocks"), ["10.1.0.16/28"]);
-        assert_eq!(listed("here"), ["10.1.0.0/28", "10.2.0.0/28"]);
-        assert_eq!(listed("from").len(), 4);
+        assert_eq!(listed("cl_same"), ["10.1.0.0/24 . 10.1.0.0/24", "10.2.0.0/24 . 10.2.0.0/24"]);
+        assert_eq!(listed("cl_outward"), ["10.1.0.0/24"]);
+        assert_eq!(listed("cl_blocks"), ["10.1.0.16/28"]);
+        assert_eq!(listed("cl_here"), ["10.1.0.0/28", "10.2.0.0/28"]);
+        assert_eq!(listed("cl_from").len(), 4);
         let mut wanted = sample::wanted();
         wanted.networks.get_mut("1").unwrap().encrypted = true;
         let found = Elements::of(&wanted).sets;
-        assert!(found["blocks"].is_empty() && found["encrypted"].len() == 1, "one or the other");
+        assert!(
+            found["cl_blocks"].is_empty() && found["cl_encrypted"].len() == 1,
+            "one or the other"
+        );
     }
 
     #[test]
@@ -210,11 +213,11 @@ mod tests {
         // Two tasks and three divide twelve: only numbers that change their task are sent.
         let lines: Vec<&str> = batch.lines().collect();
         assert_eq!(lines.len(), 2, "{batch}");
-        assert!(lines[0].starts_with("delete element ip cluster m12 { 10.1.0.200 . 1 :"));
+        assert!(lines[0].starts_with("delete element ip cluster cl_m12 { 10.1.0.200 . 1001 :"));
         assert_eq!(lines[0].matches("10.1.0.200").count(), lines[1].matches("10.1.0.200").count());
         wanted.tasks.remove("a");
         let batch = before.batch(&Elements::of(&wanted)).to_string();
-        assert!(batch.contains("delete element ip cluster tasks { 10.1.0.2 }"), "{batch}");
+        assert!(batch.contains("delete element ip cluster cl_tasks { 10.1.0.2 }"), "{batch}");
     }
 
     #[test]
@@ -226,8 +229,8 @@ mod tests {
         let batch = before.batch(&next).to_string();
         assert!(batch.lines().all(|line| line.starts_with("add element ip6 cluster ")), "{batch}");
         assert!(batch.contains("same { fd01::a01:0/120 . fd01::a01:0/120 }"), "{batch}");
-        assert!(batch.contains("m12 { fd01::a01:c8 . 0 : fd01::a01:"), "{batch}");
-        assert!(!batch.contains("outward"), "{batch}");
+        assert!(batch.contains("m12 { fd01::a01:c8 . 1000 : fd01::a01:"), "{batch}");
+        assert!(!batch.contains("cl_outward"), "{batch}");
         let back = next.batch(&before).to_string();
         assert_eq!(back.matches("delete").count(), batch.matches("add").count());
     }
@@ -240,7 +243,10 @@ mod tests {
             ..Elements::default()
         };
         let batch = with(1).batch(&with(2)).to_string();
-        assert!(batch.starts_with("delete element ip cluster m1 { 10.1.0.200 . 0 "), "{batch}");
+        assert!(
+            batch.starts_with("delete element ip cluster cl_m1 { 10.1.0.200 . 1000 "),
+            "{batch}"
+        );
         assert_eq!(batch.matches(" : ").count(), 13);
         assert_eq!(with(2).batch(&with(0)).to_string().lines().count(), 1);
     }

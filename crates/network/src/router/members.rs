@@ -28,24 +28,24 @@ pub fn rules(table: &Table, port: u16, wanted: &Wanted) -> String {
         "table {table}
 delete table {table}
 table {table} {{
-set members {{ type ipv4_addr;{} }}
-set members6 {{ type ipv6_addr;{} }}
-chain strangers {{
+set cl_members {{ type ipv4_addr;{} }}
+set cl_members6 {{ type ipv6_addr;{} }}
+chain cl_strangers {{
 type filter hook input priority -300; policy accept;
 udp dport != {port} accept
-ip saddr @members accept
-ip6 saddr @members6 accept
+ip saddr @cl_members accept
+ip6 saddr @cl_members6 accept
 udp dport {port} drop
 }}
-chain programs {{
+chain cl_programs {{
 type filter hook output priority -300; policy accept;
-udp dport {port} ip daddr @members meta skuid >= 0 drop
-udp dport {port} ip6 daddr @members6 meta skuid >= 0 drop
+udp dport {port} ip daddr @cl_members meta skuid >= 0 drop
+udp dport {port} ip6 daddr @cl_members6 meta skuid >= 0 drop
 }}
-chain containers {{
+chain cl_containers {{
 type filter hook forward priority -300; policy accept;
-udp dport {port} ip daddr @members ip saddr != @members drop
-udp dport {port} ip6 daddr @members6 ip6 saddr != @members6 drop
+udp dport {port} ip daddr @cl_members ip saddr != @cl_members drop
+udp dport {port} ip6 daddr @cl_members6 ip6 saddr != @cl_members6 drop
 }}
 }}
 ",
@@ -63,9 +63,9 @@ mod tests {
     fn members_are_the_other_nodes() {
         let text = rules(&table("t"), 7102, &sample::wanted());
         assert!(
-            text.contains("set members { type ipv4_addr; elements = { 192.0.2.2 }; }"),
+            text.contains("set cl_members { type ipv4_addr; elements = { 192.0.2.2 }; }"),
             "{text}"
         );
-        assert!(text.contains("set members6 { type ipv6_addr; }"), "{text}");
+        assert!(text.contains("set cl_members6 { type ipv6_addr; }"), "{text}");
     }
 }

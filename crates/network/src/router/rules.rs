@@ -25,29 +25,33 @@ pub const TABLE: &str = "cluster";
 /// The sets and what they hold, with the keywords of IPv4.
 pub const SETS: [(&str, &str); 9] = [
     // Our end of a task's cable, and an address of the task.
-    ("from", "typeof iifname . ip saddr"),
+    ("cl_from", "type ifname . ipv4_addr"),
     // What other nodes may send from, in clear networks and in encrypted ones.
-    ("blocks", "type ipv4_addr; flags interval"),
-    ("encrypted", "type ipv4_addr; flags interval"),
+    ("cl_blocks", "type ipv4_addr; flags interval"),
+    ("cl_encrypted", "type ipv4_addr; flags interval"),
     // Addresses that may talk to each other.
-    ("same", "type ipv4_addr . ipv4_addr; flags interval"),
+    ("cl_same", "type ipv4_addr . ipv4_addr; flags interval"),
     // What may go to the outside, and what is not there.
-    ("outward", "type ipv4_addr; flags interval"),
-    ("inside", "type ipv4_addr; flags interval"),
+    ("cl_outward", "type ipv4_addr; flags interval"),
+    ("cl_inside", "type ipv4_addr; flags interval"),
     // What this node may give to tasks, and what it has given.
-    ("here", "type ipv4_addr; flags interval"),
-    ("tasks", "type ipv4_addr"),
+    ("cl_here", "type ipv4_addr; flags interval"),
+    ("cl_tasks", "type ipv4_addr"),
     // A task that reaches itself through a service.
-    ("self", "type ipv4_addr . ipv4_addr"),
+    ("cl_self", "type ipv4_addr . ipv4_addr"),
 ];
 
 /// Connections by a service's address to another node that were let through. Their packets meet fewer rules: of what
 /// was checked then, only the owner of an address can change.
 const LED_MARK: u32 = 1;
 
+/// The number of a service's first slot in a map. Slot numbers are briefly packet marks, so they lie above the marks
+/// that select a routing table.
+pub const FIRST_SLOT: u32 = 1000;
+
 /// The map that has `size` numbers for each service.
 pub fn map(size: usize) -> String {
-    format!("m{size}")
+    format!("cl_m{size}")
 }
 
 /// The whole filter without elements, in place of whatever was there.
@@ -58,7 +62,7 @@ pub fn rules(ipv6: Option<Ipv6Prefix>) -> String {
         "table netdev {TABLE}
 delete table netdev {TABLE}
 table netdev {TABLE} {{
-chain tunnel {{
+chain cl_tunnel {{
 type filter hook ingress device \"{TUNNEL}\" priority 0; policy accept;
 meta pkttype set host
 }}
@@ -75,13 +79,13 @@ pub fn resets(ipv6: Option<Ipv6Prefix>) -> String {
     let of = |family: Family| {
         let ip = family.word();
         format!(
-            "add rule {ip} {TABLE} own meta l4proto tcp counter reject with tcp reset
-add rule {ip} {TABLE} own meta mark set {REFUSED_MARK}
-add rule {ip} {TABLE} asked meta mark set {REFUSED_MARK}
-flush chain {ip} {TABLE} allowed
-add rule {ip} {TABLE} allowed meta l4proto tcp {ip} daddr @here {ip} daddr != @tasks counter reject with tcp reset
-add rule {ip} {TABLE} allowed meta l4proto tcp {ip} daddr != @here {ip} daddr != @blocks {ip} daddr != @encrypted counter reject with tcp reset
-add rule {ip} {TABLE} allowed meta mark set {MARK}
+            "add rule {ip} {TABLE} cl_own meta l4proto tcp counter reject with tcp reset
+add rule {ip} {TABLE} cl_own meta mark set {REFUSED_MARK}
+add rule {ip} {TABLE} cl_asked meta mark set {REFUSED_MARK}
+flush chain {ip} {TABLE} cl_allowed
+add rule {ip} {TABLE} cl_allowed meta l4proto tcp {ip} daddr @cl_here {ip} daddr != @cl_tasks counter reject with tcp reset
+add rule {ip} {TABLE} cl_allowed meta l4proto tcp {ip} daddr != @cl_here {ip} daddr != @cl_blocks {ip} daddr != @cl_encrypted counter reject with tcp reset
+add rule {ip} {TABLE} cl_allowed meta mark set {MARK}
 "
         )
     };
@@ -96,14 +100,17 @@ fn of(family: Family) -> String {
     };
     let mut sets = String::new();
     for (name, kind) in SETS {
-        let kind = kind.replace("ipv4_addr", address).replace("ip saddr", &format!("{ip} saddr"));
+        let kind = kind.replace("ipv4_addr", address);
         let _ = writeln!(sets, "set {name} {{ {kind}; }}");
     }
     let mut balance = String::new();
     for size in SIZES {
-        let (name, key) = (map(size), format!("{ip} daddr . numgen random mod {size}"));
-        let _ = writeln!(sets, "map {name} {{ typeof {key} : {ip} daddr; }}");
-        let _ = writeln!(balance, "dnat {ip} to {key} map @{name}");
+        // nft 1.0.2 rejects `numgen` in a concatenation, so the number passes through the packet's mark. The next
+        // chain clears the mark.
+        let name = map(size);
+        let draw = format!("meta mark set numgen random mod {size} offset {FIRST_SLOT}");
+        let _ = writeln!(sets, "map {name} {{ type {address} . mark : {address}; }}");
+        let _ = writeln!(balance, "{draw} dnat {ip} to {ip} daddr . meta mark map @{name}");
     }
     if family == Family::Ipv4 {
         let _ = writeln!(balance, "ip daddr {DOCKER_RESOLVER} dnat to {GATEWAY}");
@@ -118,54 +125,54 @@ fn of(family: Family) -> String {
 delete table {ip} {TABLE}
 table {ip} {TABLE} {{
 {sets}
-chain services {{
+chain cl_services {{
 type nat hook prerouting priority -100; policy accept;
 {balance}}}
-chain pass {{
+chain cl_pass {{
 type filter hook prerouting priority -90; policy accept;
 iifname \"lo\" accept
 {probes}meta mark set 0
-ct mark {LED_MARK} iifname . {ip} saddr @from {ip} daddr @blocks meta mark set {MARK} accept
-ct mark {LED_MARK} iifname {{ \"{TUNNEL}\", \"{DIRECT}\" }} {ip} saddr @blocks {ip} daddr @tasks meta mark set {MARK} accept
+ct mark {LED_MARK} iifname . {ip} saddr @cl_from {ip} daddr @cl_blocks meta mark set {MARK} accept
+ct mark {LED_MARK} iifname {{ \"{TUNNEL}\", \"{DIRECT}\" }} {ip} saddr @cl_blocks {ip} daddr @cl_tasks meta mark set {MARK} accept
 iifname \"{OUT}\" ct state established,related meta mark set {MARK}
 iifname \"{OUT}\" accept
-iifname \"{TUNNEL}\" {ip} saddr @blocks goto known
-iifname \"{ENCRYPTED}\" {ip} saddr @encrypted goto known
-iifname \"{DIRECT}\" {ip} saddr @blocks goto known
+iifname \"{TUNNEL}\" {ip} saddr @cl_blocks goto cl_known
+iifname \"{ENCRYPTED}\" {ip} saddr @cl_encrypted goto cl_known
+iifname \"{DIRECT}\" {ip} saddr @cl_blocks goto cl_known
 iifname {{ \"{TUNNEL}\", \"{DIRECT}\" }} {ip} saddr {gateway} meta l4proto {errors} meta mark set {MARK} accept
-iifname . {ip} saddr @from socket transparent 1 meta mark set {VISITORS_MARK} accept
-iifname . {ip} saddr @from goto own
+iifname . {ip} saddr @cl_from socket transparent 1 meta mark set {VISITORS_MARK} accept
+iifname . {ip} saddr @cl_from goto cl_own
 drop
 }}
-chain own {{
-{ip} daddr {gateway} goto asked
-{ip} saddr @outward {ip} daddr != @inside meta mark set {MARK} accept
-{ip} saddr . {ip} daddr @same goto allowed
+chain cl_own {{
+{ip} daddr {gateway} goto cl_asked
+{ip} saddr @cl_outward {ip} daddr != @cl_inside meta mark set {MARK} accept
+{ip} saddr . {ip} daddr @cl_same goto cl_allowed
 }}
-chain asked {{
+chain cl_asked {{
 ct state established,related meta mark set {MARK} accept
 meta l4proto {errors} meta mark set {MARK} accept
 meta l4proto {{ tcp, udp }} th dport 53 meta mark set {MARK} accept
 meta l4proto tcp counter reject with tcp reset
 }}
-chain known {{
-{ip} saddr . {ip} daddr @same goto allowed
+chain cl_known {{
+{ip} saddr . {ip} daddr @cl_same goto cl_allowed
 }}
-chain allowed {{
-{ip} daddr @tasks meta mark set {MARK}
-{ip} daddr @blocks meta mark set {MARK}
-{ip} daddr @encrypted meta mark set {MARK}
+chain cl_allowed {{
+{ip} daddr @cl_tasks meta mark set {MARK}
+{ip} daddr @cl_blocks meta mark set {MARK}
+{ip} daddr @cl_encrypted meta mark set {MARK}
 }}
-chain segments {{
+chain cl_segments {{
 type filter hook forward priority 0; policy accept;
 meta mark set 0
 tcp flags syn tcp option maxseg size set rt mtu
 oifname {{ \"{TUNNEL}\", \"{DIRECT}\" }} ct status dnat ct mark set {LED_MARK} meta mark set {TRANSLATED_MARK}
 }}
-chain sources {{
+chain cl_sources {{
 type nat hook postrouting priority 100; policy accept;
 oifname \"{OUT}\" masquerade fully-random
-{ip} saddr . {ip} daddr @self snat to {gateway}
+{ip} saddr . {ip} daddr @cl_self snat to {gateway}
 }}
 }}
 "

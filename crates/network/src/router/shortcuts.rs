@@ -13,6 +13,8 @@
 //! Its packets leave by a device of their own: that of the long way needs a route to name the machine. On the wire they
 //! are the same.
 //!
+//! It needs the netdev egress hook of Linux 5.16. Without that, all packets take the long way.
+//!
 //! To inspect it, run `nft list table netdev shortcuts` in the router.
 
 mod plan;
@@ -30,7 +32,7 @@ use crate::kernel::family::Family;
 use crate::kernel::netfilter::conntrack;
 use crate::kernel::netfilter::elements::{NETDEV, Transaction};
 use crate::kernel::netlink::{Netlink, Shortcut};
-use crate::kernel::netns;
+use crate::kernel::{netns, nft};
 
 const TABLE: &str = "shortcuts";
 const DEVICE: &str = "shortcut";
@@ -42,6 +44,8 @@ pub enum Shortcuts {
     #[default]
     Unknown,
     Closed,
+    /// Closed, and it stays so: the kernel or nft lacks the netdev egress hook.
+    Unsupported,
     Open {
         known: Plan,
         devices: Devices,
@@ -84,7 +88,7 @@ impl Shortcuts {
 
     /// Removes everything, if there may be anything.
     pub async fn clear(&mut self, place: &RouterNetns) -> Result<(), Error> {
-        if !matches!(self, Self::Closed) {
+        if !matches!(self, Self::Closed | Self::Unsupported) {
             *self = Self::Unknown;
             place.load(format!("table netdev {TABLE}\ndelete table netdev {TABLE}\n")).await?;
             *self = Self::Closed;
@@ -111,11 +115,19 @@ impl Shortcuts {
         // After a failure whatever is there will be cleared.
         let known = match std::mem::take(self) {
             Self::Open { known, .. } => known,
+            Self::Unsupported => {
+                *self = Self::Unsupported;
+                return Ok(());
+            }
             Self::Unknown | Self::Closed if next.is_empty() => {
                 *self = Self::Closed;
                 return Ok(());
             }
             Self::Unknown | Self::Closed => {
+                if !has_egress_hook(place).await? {
+                    *self = Self::Unsupported;
+                    return Ok(());
+                }
                 begin(place, machine, devices).await?;
                 Plan { packet_max: next.packet_max, ..Plan::default() }
             }
@@ -157,11 +169,19 @@ async fn begin(place: &RouterNetns, machine: &Netlink, devices: Devices) -> Resu
     let link = place.netlink.link(DEVICE).await.map_err(step())?;
     let link = link.ok_or_else(|| step()(io::ErrorKind::NotFound.into()))?;
     place.netlink.set_up(link.index).await.map_err(step())?;
-    // Before Linux 5.16 no rule can see what is translated, so incoming packets go the long way.
-    let has_direct = devices.direct.is_some();
-    match place.load(rules::frame(true, has_direct)).await {
-        Ok(_) => Ok(()),
-        Err(_) => place.load(rules::frame(false, has_direct)).await.map(drop),
+    place.load(rules::frame(devices.direct.is_some())).await.map(drop)
+}
+
+/// Whether rules can see outgoing packets. Otherwise they cannot tell which connections the long way translates, and a
+/// shortcut would break some of them.
+async fn has_egress_hook(place: &RouterNetns) -> Result<bool, Error> {
+    match place.load(rules::egress_probe()).await {
+        Ok(_) => Ok(true),
+        Err(Error::Filter { source: nft::Error::Refused { reason, .. }, .. }) => {
+            tracing::info!(reason, "no netdev egress hook: the router opens no shortcuts");
+            Ok(false)
+        }
+        Err(error) => Err(error),
     }
 }
 
@@ -188,26 +208,26 @@ fn closing(gone: &Plan, next: &Plan) -> Transaction {
     };
     let key = |address: &Ipv4Addr| address.octets().to_vec();
     let near: Vec<_> = gone.addresses().map(|(address, _)| key(address)).collect();
-    delete("near", near.clone());
-    delete("notes", near);
+    delete("cl_near", near.clone());
+    delete("cl_notes", near);
     for (set, all) in [("of", &gone.far), ("direct", &gone.direct)] {
         for (network, blocks) in all {
-            delete(&format!("{set}_{network}"), blocks.keys().map(key).collect());
+            delete(&format!("cl_{set}_{network}"), blocks.keys().map(key).collect());
         }
     }
     for cable in gone.near.keys() {
-        transaction.delete_chain(NETDEV, cable);
+        transaction.delete_chain(NETDEV, &format!("cl_{cable}"));
     }
     for (address, _) in gone.addresses() {
         for chain in ["in", "note"] {
-            transaction.delete_chain(NETDEV, &format!("{chain}_{address}"));
+            transaction.delete_chain(NETDEV, &format!("cl_{chain}_{address}"));
         }
-        transaction.delete_set(NETDEV, &format!("led_{address}"));
+        transaction.delete_set(NETDEV, &format!("cl_led_{address}"));
     }
     for network in gone.far.keys().filter(|network| !next.far.contains_key(*network)) {
-        transaction.delete_chain(NETDEV, &format!("out_{network}"));
+        transaction.delete_chain(NETDEV, &format!("cl_out_{network}"));
         for set in ["of", "direct"] {
-            transaction.delete_set(NETDEV, &format!("{set}_{network}"));
+            transaction.delete_set(NETDEV, &format!("cl_{set}_{network}"));
         }
     }
     transaction

@@ -151,7 +151,7 @@ fn containers_reach_the_world_as_the_machine_and_the_world_does_not_reach_them()
 #[test]
 fn works_with_a_word_where_nft_is_missing() {
     machine(|dir| async move {
-        sh("mount --bind /dev/null /usr/sbin/nft");
+        sh("for nft in $(command -v nft) /usr/sbin/nft; do mount --bind /dev/null $nft; done");
         let bridge = ensure(&dir).await;
         assert!(matches!(bridge.notices().borrow()[..], [Notice::NoPacketFilter { .. }]));
         let a = bridge.attach("a").await.unwrap();

@@ -27,6 +27,10 @@ where
         let (none, flags) = (None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE);
         mount(none, "/", none, flags, none).unwrap();
         sh("ip link set lo up");
+        // A new namespace inherits these from the host, where Docker or a worker may have turned them on.
+        for setting in ["ip_forward", "conf/default/forwarding", "conf/lo/forwarding"] {
+            std::fs::write(format!("/proc/sys/net/ipv4/{setting}"), "0").unwrap();
+        }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(test(path));
     });

@@ -8,6 +8,7 @@ mod filters;
 mod ipv6;
 mod names;
 mod random;
+mod rulesets;
 mod shortcuts;
 mod size;
 mod traffic;

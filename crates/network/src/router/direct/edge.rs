@@ -24,16 +24,16 @@ pub fn rules(table: &Table, cable: &str, card: &Card, segment: &Segment) -> Stri
 table {table}
 delete table {table}
 table {table} {{
-map machines {{ type ether_addr : ipv4_addr;{machines} }}
-set here {{ type ipv4_addr; flags interval;{here} }}
-chain leave {{
+map cl_machines {{ type ether_addr : ipv4_addr;{machines} }}
+set cl_here {{ type ipv4_addr; flags interval;{here} }}
+chain cl_leave {{
 type filter hook ingress device \"{cable}\" priority 0; policy drop;
-fwd ip to ether daddr map @machines device \"{card}\"
+fwd ip to ether daddr map @cl_machines device \"{card}\"
 ether daddr ff:ff:ff:ff:ff:ff ip ttl 1 fwd to \"{card}\"
 }}
-chain arrive {{
+chain cl_arrive {{
 type filter hook ingress device \"{card}\" priority 0; policy accept;
-ip daddr @here fwd to \"{cable}\"
+ip daddr @cl_here fwd to \"{cable}\"
 ip daddr 255.255.255.255 ip ttl 1 dup to \"{cable}\"
 }}
 }}

@@ -15,47 +15,45 @@ use crate::router::{TRANSLATED_MARK, TUNNEL};
 const MASK: Ipv4Addr = Ipv4Addr::from_bits(plan::MASK);
 /// Datagrams with fewer hops left are probes of the route itself.
 const STEPS: u8 = 8;
+/// A write that changes nothing, but makes the kernel pull the IP header up to its checksum into the packet's linear
+/// part. On Linux 6.1 `fwd ip to` reads and writes the TTL there without pulling it (`nft_fwd_neigh_eval`), and so drops
+/// packets whose header a network card left in a page, as virtio does with fragments and large pings.
+const PULL_HEADER: &str = "ip id set ip id";
 
-/// The part that does not depend on tasks. Incoming packets can be let through only where translated outgoing ones can
-/// be noted.
-pub fn frame(with_arrivals: bool, has_direct: bool) -> String {
-    // Probes of the route itself go the long way.
-    let near = "ip ttl > 1 ip daddr vmap @near";
-    let arrival = if with_arrivals { near } else { "" };
-    let translated = |device: &str| {
-        let chain = format!(
-            "chain translated_{device} {{
+/// Rules that load only where the netdev egress hook exists (Linux 5.16 and nft 1.0.1). They leave nothing behind.
+pub fn egress_probe() -> String {
+    format!(
+        "add table netdev {TABLE}
+add chain netdev {TABLE} cl_probe {{ type filter hook egress device \"lo\" priority 0; }}
+delete table netdev {TABLE}
+"
+    )
+}
+
+/// The part that does not depend on tasks. Its egress chains record which outgoing connections are translated.
+pub fn frame(has_direct: bool) -> String {
+    // Probes of the route itself have one hop left, and go the long way.
+    let chains = |device: &str| {
+        format!(
+            "chain cl_arrive_{device} {{
+type filter hook ingress device \"{device}\" priority -10; policy accept;
+ip ttl > 1 ip daddr vmap @cl_near
+}}
+chain cl_translated_{device} {{
 type filter hook egress device \"{device}\" priority 0; policy accept;
-meta mark {TRANSLATED_MARK} ip saddr vmap @notes
+meta mark {TRANSLATED_MARK} ip saddr vmap @cl_notes
 meta mark set 0
 }}
 "
-        );
-        if with_arrivals { chain } else { String::new() }
+        )
     };
-    let direct = format!(
-        "chain arrive_directly {{
-type filter hook ingress device \"{DIRECT}\" priority -10; policy accept;
-{arrival}
-}}
-{}",
-        translated(DIRECT)
-    );
-    let direct = if has_direct { direct.as_str() } else { "" };
-    let arrivals = format!(
-        "chain arrive {{
-type filter hook ingress device \"{TUNNEL}\" priority -10; policy accept;
-{near}
-}}
-{}",
-        translated(TUNNEL)
-    );
-    let arrivals = if with_arrivals { arrivals.as_str() } else { "" };
+    let tunnel = chains(TUNNEL);
+    let direct = if has_direct { chains(DIRECT) } else { String::new() };
     format!(
         "table netdev {TABLE} {{
-map near {{ type ipv4_addr : verdict; }}
-map notes {{ type ipv4_addr : verdict; }}
-{arrivals}{direct}chain strangers {{
+map cl_near {{ type ipv4_addr : verdict; }}
+map cl_notes {{ type ipv4_addr : verdict; }}
+{tunnel}{direct}chain cl_strangers {{
 type filter hook ingress device \"{DEVICE}\" priority 0; policy drop;
 }}
 }}
@@ -70,13 +68,13 @@ pub fn foundation(new: &Plan, known: &Plan, has_direct: bool) -> String {
     for network in new.far.keys().filter(|network| !known.far.contains_key(*network)) {
         let _ = write!(
             text,
-            "add set netdev {TABLE} of_{network} {{ type ipv4_addr; }}
-add map netdev {TABLE} direct_{network} {{ type ipv4_addr : ipv4_addr; }}
-add chain netdev {TABLE} out_{network}
+            "add set netdev {TABLE} cl_of_{network} {{ type ipv4_addr; }}
+add map netdev {TABLE} cl_direct_{network} {{ type ipv4_addr : ipv4_addr; }}
+add chain netdev {TABLE} cl_out_{network}
 "
         );
-        let direct = format!("fwd ip to {block} map @direct_{network} device \"{DIRECT}\"");
-        let tunnel = format!("{block} @of_{network} fwd ip to {block} device \"{DEVICE}\"");
+        let direct = format!("fwd ip to {block} map @cl_direct_{network} device \"{DIRECT}\"");
+        let tunnel = format!("{block} @cl_of_{network} fwd ip to {block} device \"{DEVICE}\"");
         // The rest of a packet in parts has no ports, so all of it goes the long way.
         let whole = "ip frag-off & 0x3fff == 0";
         let fits = format!("ip length <= {} ip ttl > {STEPS}", new.packet_max);
@@ -84,23 +82,23 @@ add chain netdev {TABLE} out_{network}
             [format!("{whole} tcp flags & syn == 0"), format!("{whole} ip protocol udp {fits}")]
         {
             for way in [has_direct.then_some(&direct), Some(&tunnel)].into_iter().flatten() {
-                let _ = writeln!(text, "add rule netdev {TABLE} out_{network} {kind} {way}");
+                let _ = writeln!(text, "add rule netdev {TABLE} cl_out_{network} {kind} {way}");
             }
         }
     }
     for (cable, addresses) in &new.near {
         for (address, network) in addresses {
-            let way =
-                format!("ip saddr & {MASK} @of_{network} fwd ip to ip daddr device \"{cable}\"");
+            let forward = format!("{PULL_HEADER} fwd ip to ip daddr device \"{cable}\"");
+            let way = format!("ip saddr & {MASK} @cl_of_{network} {forward}");
             let _ = write!(
                 text,
-                "add set netdev {TABLE} led_{address} {{ type ipv4_addr; size 65536; flags dynamic; }}
-add chain netdev {TABLE} note_{address}
-add rule netdev {TABLE} note_{address} add @led_{address} {{ ip daddr }}
-add element netdev {TABLE} notes {{ {address} : jump note_{address} }}
-add chain netdev {TABLE} in_{address}
-add rule netdev {TABLE} in_{address} ip saddr @led_{address} return
-add rule netdev {TABLE} in_{address} {way}
+                "add set netdev {TABLE} cl_led_{address} {{ type ipv4_addr; size 65536; flags dynamic; }}
+add chain netdev {TABLE} cl_note_{address}
+add rule netdev {TABLE} cl_note_{address} add @cl_led_{address} {{ ip daddr }}
+add element netdev {TABLE} cl_notes {{ {address} : jump cl_note_{address} }}
+add chain netdev {TABLE} cl_in_{address}
+add rule netdev {TABLE} cl_in_{address} ip saddr @cl_led_{address} return
+add rule netdev {TABLE} cl_in_{address} {way}
 "
             );
         }
@@ -119,28 +117,28 @@ pub fn opening(new: &Plan, led: &BTreeSet<(Ipv4Addr, Ipv4Addr)>) -> String {
     };
     let is_new = |client: &Ipv4Addr| new.addresses().any(|(address, _)| address == client);
     for (client, task) in led.iter().filter(|(client, _)| is_new(client)) {
-        add(&format!("led_{client}"), vec![task.to_string()]);
+        add(&format!("cl_led_{client}"), vec![task.to_string()]);
     }
     for (network, blocks) in &new.far {
-        add(&format!("of_{network}"), blocks.keys().map(Ipv4Addr::to_string).collect());
+        add(&format!("cl_of_{network}"), blocks.keys().map(Ipv4Addr::to_string).collect());
     }
     for (network, blocks) in &new.direct {
         let led = blocks.iter().map(|(block, machine)| format!("{block} : {machine}"));
-        add(&format!("direct_{network}"), led.collect());
+        add(&format!("cl_direct_{network}"), led.collect());
     }
-    let near = |(address, _): (&Ipv4Addr, &String)| format!("{address} : jump in_{address}");
-    add("near", new.addresses().map(near).collect());
+    let near = |(address, _): (&Ipv4Addr, &String)| format!("{address} : jump cl_in_{address}");
+    add("cl_near", new.addresses().map(near).collect());
     for (cable, addresses) in &new.near {
         let _ = writeln!(
             text,
-            "add chain netdev {TABLE} {cable} {{ type filter hook ingress device \"{cable}\" priority 0; }}"
+            "add chain netdev {TABLE} cl_{cable} {{ type filter hook ingress device \"{cable}\" priority 0; }}"
         );
         for (address, network) in addresses {
             // Where the long way translates connections to a task it may give others to that task another port.
             let _ = write!(
                 text,
-                "add rule netdev {TABLE} {cable} ip saddr {address} ip daddr @led_{address} accept
-add rule netdev {TABLE} {cable} ip saddr {address} goto out_{network}
+                "add rule netdev {TABLE} cl_{cable} ip saddr {address} ip daddr @cl_led_{address} accept
+add rule netdev {TABLE} cl_{cable} ip saddr {address} goto cl_out_{network}
 "
             );
         }

@@ -124,7 +124,7 @@ fn a_segment_far_ahead_ends_no_connection_to_the_outside() {
             assert!(is_alive(&mut own));
         }
         // Without the machine's rule it would end.
-        let flush = "nft flush chain ip cluster_router input";
+        let flush = "nft flush chain ip cluster_router cl_input";
         sh(&format!("nsenter --net={} {flush}", dir.join("m1").display()));
         server.send_ahead(&mut open);
         assert!(ends(&mut open).await);

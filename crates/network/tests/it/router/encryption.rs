@@ -86,7 +86,7 @@ fn a_clear_packet_with_an_address_of_an_encrypted_network_is_refused() {
         assert!(arrived.into_iter().any(|is_it| is_it), "it was sent in clear");
         // Nothing but the filter was in its way.
         let filter = dir.join("r1").display().to_string();
-        let allow = "nft add element ip cluster blocks { 10.1.2.0/24 }";
+        let allow = "nft add element ip cluster cl_blocks { 10.1.2.0/24 }";
         sh(&format!("nsenter --net={filter} {allow}"));
         ask(&b, [10, 1, 1, 2], 80).await.unwrap();
         world.look().await;

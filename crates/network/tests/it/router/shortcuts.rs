@@ -54,13 +54,35 @@ fn open_connections_take_the_short_way_in_both_directions() {
     });
 }
 
+/// Linux 5.15 refuses a chain with that hook, as this wrapper of `nft` does.
+#[test]
+fn without_the_egress_hook_all_packets_take_the_long_way() {
+    machine(|dir| async move {
+        let path = dir.display();
+        let wrapper = format!(
+            "#!/bin/sh\nrules=$(cat)\ncase $rules in *'hook egress'*) exit 1;; esac\n\
+             printf '%s\\n' \"$rules\" | {path}/real \"$@\"\n"
+        );
+        std::fs::write(dir.join("script"), wrapper).unwrap();
+        sh(&format!(
+            "nft=$(command -v nft) && cp $nft {path}/real && install {path}/script {path}/wrapper && \
+             mount --bind {path}/wrapper $nft"
+        ));
+        let (_world, a, _) = two(&dir).await;
+        let mut streams = [hold(&a, TASK, 80).await, hold(&a, SERVICE, 80).await];
+        assert!(streams.iter_mut().all(is_alive));
+        let found = sh(&format!("nsenter --net={path}/r1 sh -c 'nft list tables && ip -o link'"));
+        assert!(found.contains("table ip cluster") && !found.contains("shortcut"), "{found}");
+    });
+}
+
 /// Waits until machine 1 sends to machine 2 without a tunnel, or not.
 async fn until_direct(world: &World, wanted: bool) {
     let router = world.dir.join("r1");
     for _ in 0..200 {
         world.apply().await;
         let told = sh(&format!(
-            "nsenter --net={} nft list map netdev shortcuts direct_1 || true",
+            "nsenter --net={} nft list map netdev shortcuts cl_direct_1 || true",
             router.display()
         ));
         if told.contains("192.0.2.2") == wanted {
