@@ -42,6 +42,8 @@ pub struct Facts {
 pub struct WorkerFacts {
     /// The scratch network; an error when there could be none.
     pub trial: Result<Trial, String>,
+    /// The trial of the router, as the worker runs it at its start. `None` for a worker that has no router.
+    pub router: Option<Result<(), String>>,
     pub nft_version: Result<String, String>,
     pub bridge: String,
     /// Tables of the old iptables that are loaded beside nft's.
@@ -122,6 +124,14 @@ pub enum PortState {
 pub struct Process {
     pub pid: u32,
     pub command: String,
+}
+
+impl Process {
+    /// Whether this is the role's daemon, or the traffic process that holds a worker's ports.
+    pub fn belongs_to(&self, role: Role) -> bool {
+        self.command == role.program()
+            || (role == Role::Worker && self.command == "cluster-traffic")
+    }
 }
 
 /// How many files can be open.

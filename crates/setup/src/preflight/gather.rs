@@ -66,6 +66,7 @@ async fn worker(options: &Options, existing: &Path) -> WorkerFacts {
     let smaller = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
     WorkerFacts {
         trial: network.trial,
+        router: network.router,
         nft_version: network.nft_version,
         bridge: options.bridge.clone(),
         legacy_tables: network.legacy_tables,

@@ -3,8 +3,9 @@
 use std::fs;
 use std::net::IpAddr;
 
+use cluster_daemon::chain;
 use cluster_network::survey::{self, Entrance, LocalRoute, Obstacle, Ports, Purpose, Trial};
-use cluster_network::{BridgeConfig, RouterConfig};
+use cluster_network::{BridgeConfig, RouterConfig, router};
 use nix::unistd::{AccessFlags, access};
 
 use super::text;
@@ -16,6 +17,7 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
 pub(super) struct Network {
     pub trial: Result<Trial, String>,
+    pub router: Option<Result<(), String>>,
     pub nft_version: Result<String, String>,
     pub legacy_tables: Vec<String>,
     pub bridge_is_filtered: bool,
@@ -45,6 +47,7 @@ pub(super) async fn look(options: &Options) -> Network {
     let legacy = text("/proc/net/ip_tables_names").unwrap_or_default();
     Network {
         trial,
+        router: if has_router(options) { Some(try_router().await) } else { None },
         nft_version: survey::nft_version().await,
         legacy_tables: legacy.lines().map(str::to_owned).collect(),
         bridge_is_filtered: text("/proc/sys/net/bridge/bridge-nf-call-iptables").as_deref()
@@ -61,6 +64,20 @@ pub(super) async fn look(options: &Options) -> Network {
     }
 }
 
+/// Of two workers on one machine, only the one with the default bridge has a router.
+fn has_router(options: &Options) -> bool {
+    options.bridge == BridgeConfig::new("").bridge_name
+}
+
+/// Builds a router in scratch namespaces, as the worker does at its start.
+async fn try_router() -> Result<(), String> {
+    match tokio::task::spawn_blocking(router::attempt).await {
+        Ok(Ok(outcome)) => outcome.map_err(|error| chain(&error)),
+        Ok(Err(error)) => Err(format!("no scratch namespaces: {error}")),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
 /// What packet filters end of what the role needs.
 pub(super) async fn obstacles(options: &Options) -> Result<Vec<Obstacle>, String> {
     let routes = survey::routes().await.map_err(|error| error.to_string())?;
@@ -68,8 +85,7 @@ pub(super) async fn obstacles(options: &Options) -> Result<Vec<Obstacle>, String
     let uplink = uplink.map(|route| route.device.as_str());
     let router = RouterConfig::default();
     let mut devices = vec![(options.bridge.as_str(), options.subnet)];
-    // Of two workers on one machine, only that with the usual bridge has a router.
-    if options.bridge == BridgeConfig::new("").bridge_name {
+    if has_router(options) {
         devices.push((&router.device, router.way_out));
     }
     let mut entrance = Entrance::default();

@@ -29,10 +29,18 @@ fn holder(port: u16) -> Option<Process> {
     processes
         .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
         .find(|pid| has_one_of(*pid, &sockets))
-        .map(|pid| Process {
-            pid,
-            command: super::text(format!("/proc/{pid}/comm")).unwrap_or_default(),
+        .map(|pid| {
+            let name = super::text(format!("/proc/{pid}/comm")).unwrap_or_default();
+            let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            Process { pid, command: command(name, &command_line) }
         })
+}
+
+/// The name of a process. Up to release 0.3.0 the traffic process was started as `/proc/self/exe` and did not set its
+/// name, and such a process outlives an upgrade.
+fn command(name: String, command_line: &[u8]) -> String {
+    let is_traffic = name == "exe" && command_line.starts_with(b"cluster-worker\0traffic\0");
+    if is_traffic { "cluster-traffic".to_owned() } else { name }
 }
 
 /// The link of the socket in this line of a table, if it listens at the port.
@@ -56,6 +64,14 @@ fn has_one_of(pid: u32, sockets: &[String]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_unnamed_traffic_process_of_an_earlier_release_is_recognised() {
+        let traffic = b"cluster-worker\0traffic\0/run/cluster-worker/traffic.sock\0";
+        assert_eq!(command("exe".into(), traffic), "cluster-traffic");
+        assert_eq!(command("exe".into(), b"/proc/self/exe\0init\0"), "exe");
+        assert_eq!(command("nginx".into(), b"nginx: master process\0"), "nginx");
+    }
 
     #[test]
     fn whoever_listens_is_found() {

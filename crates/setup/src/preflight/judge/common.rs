@@ -133,7 +133,7 @@ pub(super) fn port(facts: &Facts) -> Option<Verdict> {
     };
     match &facts.port.state {
         PortState::Free => ok(format!("{port} is free")),
-        PortState::Taken(Some(process)) if process.command == program => {
+        PortState::Taken(Some(process)) if process.belongs_to(facts.role) => {
             ok(format!("{port} is held by the {program} that runs here (pid {})", process.pid))
         }
         PortState::Taken(Some(process)) => bad(
@@ -395,6 +395,7 @@ mod tests {
         let held =
             |command: &str| PortState::Taken(Some(Process { pid: 7, command: command.to_owned() }));
         assert_eq!(found(held("cluster-worker")).level, Level::Ok);
+        assert_eq!(found(held("cluster-traffic")).level, Level::Ok);
         let other = found(held("nginx"));
         assert_eq!(other.level, Level::Fail);
         assert!(other.seen.contains("`nginx` (pid 7)") && other.fix.contains("--mesh-port"));

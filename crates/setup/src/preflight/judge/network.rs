@@ -9,8 +9,8 @@ use crate::preflight::facts::{Facts, PortState};
 
 use super::{Verdict, bad, ok};
 
-/// From here on, nft knows all that the bridge and what is planned beside it need.
-const NFT_MIN: (u32, u32, u32) = (1, 0, 6);
+/// The oldest supported nft, that of Ubuntu 22.04. The verdict depends on the trials, not on the version.
+const NFT_MIN: &str = "1.0.2";
 /// Ports that the managers choose from.
 const PUBLISHED: (u16, u16) = (30_000, 32_767);
 const INSTALL_NFT: &str = "`apt install nftables`";
@@ -22,7 +22,7 @@ pub(super) fn devices(facts: &Facts) -> Option<Verdict> {
         Ok(Err(error)) => bad(
             Level::Fail,
             error,
-            "the kernel must have bridge and veth (`modprobe bridge veth`; install the full kernel \
+            "the kernel must have bridge and veth (`modprobe -a bridge veth`; install the full kernel \
              package instead of a stripped one)",
         ),
         Err(error) => bad(
@@ -40,24 +40,28 @@ pub(super) fn nft(facts: &Facts) -> Option<Verdict> {
         Err(error) => return bad(Level::Degraded, error, INSTALL_NFT),
     };
     if let Ok(Err(error)) = worker.trial.as_ref().map(|trial| &trial.rules) {
-        let fix = "the kernel must have nftables with NAT and conntrack (`modprobe nf_tables nft_masq \
-                   nft_ct nft_chain_nat`), and nft must be 1.0.6 or later";
+        let fix = format!(
+            "the kernel must have nftables with NAT and conntrack (`modprobe -a nf_tables nft_masq nft_ct \
+             nft_chain_nat`), and nft must be {NFT_MIN} or later"
+        );
         return bad(Level::Degraded, format!("nft {version} did not load our rules: {error}"), fix);
     }
     if worker.trial.is_err() {
         // Why is said by another check.
         return ok(format!("nft {version}; our rules were not tried"));
     }
-    if parsed(version).is_some_and(|version| version < NFT_MIN) {
-        // It was just seen to load what is used today.
-        return ok(format!("nft {version} loaded our rules (1.0.6 or later is better tested)"));
+    if let Some(Err(error)) = &worker.router {
+        let seen = format!(
+            "no router can be built with nft {version}, so tasks here would have no cluster networks and no \
+             names: {error}"
+        );
+        let fix = format!(
+            "the kernel must have VXLAN and these parts of nftables (`modprobe -a vxlan nft_nat nft_numgen \
+             nft_socket nft_reject_ipv4`), and nft must be {NFT_MIN} or later"
+        );
+        return bad(Level::Degraded, seen, fix);
     }
     ok(format!("nft {version} loaded our rules in a scratch namespace"))
-}
-
-fn parsed(version: &str) -> Option<(u32, u32, u32)> {
-    let mut numbers = version.split('.').map(|part| part.parse::<u32>().ok());
-    Some((numbers.next()??, numbers.next()??, numbers.next().flatten().unwrap_or(0)))
 }
 
 pub(super) fn forwarding(facts: &Facts) -> Option<Verdict> {
@@ -144,7 +148,7 @@ pub(super) fn tunnel_ports(facts: &Facts) -> Option<Verdict> {
 /// Whether the role's daemon runs here already, and has done what it can.
 fn runs(facts: &Facts) -> bool {
     matches!(&facts.port.state,
-        PortState::Taken(Some(process)) if process.command == facts.role.program())
+        PortState::Taken(Some(process)) if process.belongs_to(facts.role))
 }
 
 fn obstacles<'a>(facts: &'a Facts, ways: &[Purpose]) -> Result<Vec<&'a Obstacle>, &'a String> {
@@ -280,8 +284,14 @@ mod tests {
         assert_eq!(refused.level, Level::Degraded);
         let old = worker_spoiled("nft", |w| w.nft_version = Ok("1.0.2".into()));
         assert_eq!(old.level, Level::Ok);
-        assert!(old.seen.contains("better tested"));
-        assert_eq!(parsed("1.1"), Some((1, 1, 0)));
+    }
+
+    #[test]
+    fn a_router_that_cannot_be_built_is_reported_with_its_cause() {
+        let found = worker_spoiled("nft", |w| w.router = Some(Err("unexpected tunnel".into())));
+        assert_eq!(found.level, Level::Degraded);
+        assert!(found.seen.contains("no router") && found.seen.ends_with("unexpected tunnel"));
+        assert_eq!(worker_spoiled("nft", |w| w.router = None).level, Level::Ok);
     }
 
     #[test]

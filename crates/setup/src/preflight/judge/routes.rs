@@ -7,8 +7,8 @@ use super::{Verdict, bad, ok};
 use crate::preflight::Level;
 use crate::preflight::facts::{Facts, Port, PortState};
 
-/// Both have the sockets.
-const OURS: [&str; 2] = ["cluster-worker", "cluster-ingress"];
+/// The worker and ingress have the sockets of routes, and the traffic process has those of published ports.
+const OURS: [&str; 3] = ["cluster-worker", "cluster-ingress", "cluster-traffic"];
 
 pub(super) fn ports(facts: &Facts) -> Option<Verdict> {
     let worker = facts.worker.as_ref()?;

@@ -45,6 +45,7 @@ fn worker() -> WorkerFacts {
     let all = || ["cpu", "memory", "pids"].map(str::to_owned).into();
     WorkerFacts {
         trial: Ok(Trial { devices: Ok(()), rules: Ok(()) }),
+        router: Some(Ok(())),
         nft_version: Ok("1.0.6".into()),
         bridge: "cluster0".into(),
         legacy_tables: Vec::new(),
