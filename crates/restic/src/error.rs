@@ -3,10 +3,18 @@
 use std::io;
 use std::time::Duration;
 
+use crate::version::MIN_VERSION;
+
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{program} is not installed: install the package {package}")]
     NotInstalled { program: &'static str, package: &'static str },
+    #[error(
+        "restic {version} is too old: install {}.{} or later from https://github.com/restic/restic/releases",
+        MIN_VERSION.0,
+        MIN_VERSION.1
+    )]
+    TooOld { version: String },
     #[error("there are no backups at {address}")]
     Missing { address: String },
     #[error(

@@ -16,11 +16,13 @@ mod repository;
 mod snapshot;
 mod storing;
 mod target;
+mod version;
 
 pub use error::Error;
 pub use repository::{Keep, Repository};
 pub use snapshot::{Label, Snapshot};
 pub use target::{Invalid, Target};
+pub use version::{MIN_VERSION, check_version};
 
 /// What a folder is called in its snapshot.
 pub const FOLDER: &str = "data";

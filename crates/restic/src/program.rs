@@ -19,6 +19,7 @@ use crate::error::{Error, is_first_retry, is_hopeless};
 use crate::progress::{Waiting, stalls};
 use crate::repository::Repository;
 use crate::target::Access;
+use crate::version::check_version;
 
 /// Of this process's environment: how the machine finds programs and reaches others.
 const OF_THE_MACHINE: [&str; 9] = [
@@ -81,10 +82,11 @@ pub struct Ended {
 }
 
 impl Repository {
-    pub(crate) fn start(
+    pub(crate) async fn start(
         &self,
         call: &Call<'_>,
     ) -> Result<(Running<'_>, ChildStdin, ChildStdout), Error> {
+        self.version.get_or_try_init(|| check_version(&self.program)).await?;
         let mut command = Command::new(&self.program);
         // `_open` stays open until restic has it.
         let _open = self.prepare(&mut command, call).map_err(Error::io("preparing for restic"))?;
@@ -145,7 +147,7 @@ impl Repository {
 
     /// Runs it to its end, whatever that is. Also returns its output.
     pub(crate) async fn attempt(&self, call: &Call<'_>) -> Result<(Ended, String), Error> {
-        let (mut running, _, stdout) = self.start(call)?;
+        let (mut running, _, stdout) = self.start(call).await?;
         let waiting = Waiting::default();
         tokio::try_join!(running.end(&waiting), output(stdout))
     }

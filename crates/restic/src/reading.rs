@@ -55,7 +55,7 @@ impl Repository {
         sink: &mut (impl AsyncWrite + Unpin),
         bytes: &mut u64,
     ) -> Result<(), Error> {
-        let (mut running, _, mut stdout) = self.start(call)?;
+        let (mut running, _, mut stdout) = self.start(call).await?;
         let waiting = Waiting::default();
         let passing = async {
             let mut chunk = vec![0; CHUNK];

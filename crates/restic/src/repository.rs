@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tokio::sync::OnceCell;
+
 use crate::error::Error;
 use crate::program::Call;
 use crate::snapshot::{self, ROUTINE, Snapshot};
@@ -18,6 +20,8 @@ pub struct Repository {
     pub(crate) target: Target,
     pub(crate) password: String,
     pub(crate) program: PathBuf,
+    /// Set once the program's version was found recent enough.
+    pub(crate) version: OnceCell<Option<String>>,
     pub(crate) folder: Option<PathBuf>,
     pub(crate) steps_back: bool,
     pub(crate) patience: Duration,
@@ -37,7 +41,15 @@ pub struct Keep {
 impl Repository {
     pub fn new(target: Target, password: &str) -> Self {
         let (password, program) = (password.to_owned(), "restic".into());
-        Self { target, password, program, folder: None, steps_back: false, patience: PATIENCE }
+        Self {
+            target,
+            password,
+            program,
+            version: OnceCell::new(),
+            folder: None,
+            steps_back: false,
+            patience: PATIENCE,
+        }
     }
 
     /// For restic's cache and temporary files, which are encrypted. Without one it has no cache.
@@ -52,7 +64,7 @@ impl Repository {
 
     /// Instead of the `restic` in `PATH`.
     pub fn with_program(self, program: PathBuf) -> Self {
-        Self { program, ..self }
+        Self { program, version: OnceCell::new(), ..self }
     }
 
     /// How long restic may make no progress.

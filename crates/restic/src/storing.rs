@@ -82,7 +82,7 @@ impl Repository {
         // killed, also when the whole future is dropped.
         let mut input;
         let call = Call::of(&["backup", "--stdin", "--stdin-filename", name]).and(label);
-        let (mut running, stdin, stdout) = self.start(&call)?;
+        let (mut running, stdin, stdout) = self.start(&call).await?;
         input = Some(stdin);
         let waiting = Waiting::default();
         let feeding = async {

@@ -96,6 +96,18 @@ impl Protection {
     }
 }
 
+/// The options with which workers create btrfs images, and with which `doctor` tests that they can.
+pub const MKFS_BTRFS_OPTIONS: [&str; 7] = [
+    "--quiet",
+    "--force",
+    "--nodiscard",
+    "--metadata=single",
+    "--data=single",
+    "--sectorsize=4096",
+    // With the usual nodes of 16 KiB, an image that large files have filled has no room for a snapshot or a rename.
+    "--nodesize=4096",
+];
+
 impl VolumeSpec {
     /// With a size that will do for btrfs, if it needs that.
     pub fn with_size(mut self) -> Self {

@@ -33,6 +33,24 @@ async fn a_missing_program_a_missing_repository_and_another_key_are_told_apart()
 }
 
 #[tokio::test]
+async fn an_old_restic_is_refused_before_it_touches_the_repository() {
+    let folder = tempfile::tempdir().unwrap();
+    let (program, calls) = (folder.path().join("restic"), folder.path().join("calls"));
+    let script = format!(
+        "#!/bin/sh\necho \"$*\" >>{}\necho restic 0.12.1 compiled with go1.18.1 on linux/amd64\n",
+        calls.display()
+    );
+    // A child process writes it: a descriptor of this process could leak into another test's fork and cause ETXTBSY.
+    let mut write = std::process::Command::new("sh");
+    write.args(["-c", r#"printf %s "$1" >"$0" && chmod 700 "$0""#]).arg(&program).arg(script);
+    assert!(write.status().unwrap().success());
+    let repository = at(folder.path().join("backups").to_str().unwrap(), "").with_program(program);
+    let error = repository.open().await.unwrap_err().to_string();
+    assert!(error.starts_with("restic 0.12.1 is too old: install 0.14 or later"), "{error}");
+    assert_eq!(fs::read_to_string(calls).unwrap(), "version\n");
+}
+
+#[tokio::test]
 async fn a_stream_that_fails_is_empty_or_is_given_up_leaves_no_snapshot_and_no_lasting_lock() {
     let folder = tempfile::tempdir().unwrap();
     let repository = made(folder.path()).await;

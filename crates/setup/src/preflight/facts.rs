@@ -32,8 +32,8 @@ pub struct Facts {
     pub clocks: Vec<Clock>,
     /// Whether something keeps this machine's clock; `None` when nobody knows.
     pub clock_is_kept: Option<bool>,
-    /// Backups can be made.
-    pub restic: bool,
+    /// The program that makes backups.
+    pub restic: Restic,
     /// What only a worker needs.
     pub worker: Option<WorkerFacts>,
 }
@@ -206,4 +206,14 @@ pub struct Unified {
     pub can_enable: bool,
     /// Where hierarchies of version 1 are mounted beside it.
     pub beside: Vec<PathBuf>,
+}
+
+/// The result of running `restic version`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Restic {
+    /// With its version, if that could be parsed.
+    Usable(Option<String>),
+    NotInstalled,
+    TooOld(String),
+    Fails(String),
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit};
 
-use crate::preflight::facts::{Facts, Files, WorkerFacts};
+use crate::preflight::facts::{Facts, Files, Restic, WorkerFacts};
 use crate::preflight::{Options, Role};
 
 /// Bound on programs that are asked.
@@ -55,7 +55,7 @@ pub async fn gather(options: &Options) -> Facts {
         managers,
         clocks,
         clock_is_kept: clock_is_kept().await,
-        restic: runs("restic", "version").await,
+        restic: restic().await,
         worker,
     }
 }
@@ -111,6 +111,15 @@ fn capabilities() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
     u64::from_str_radix(line.trim(), 16).ok()
+}
+
+async fn restic() -> Restic {
+    match cluster_restic::check_version(Path::new("restic")).await {
+        Ok(version) => Restic::Usable(version),
+        Err(cluster_restic::Error::NotInstalled { .. }) => Restic::NotInstalled,
+        Err(cluster_restic::Error::TooOld { version }) => Restic::TooOld(version),
+        Err(error) => Restic::Fails(cluster_daemon::chain(&error)),
+    }
 }
 
 async fn runs(program: &str, question: &str) -> bool {

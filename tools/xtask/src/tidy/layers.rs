@@ -48,6 +48,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "cluster-model",
             "cluster-pb",
+            "cluster-restic",
             "cluster-identity",
             "cluster-network",
             "cluster-daemon",

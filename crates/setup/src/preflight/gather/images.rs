@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Stdio;
 
+use cluster_model::volume::protection::MKFS_BTRFS_OPTIONS;
 use tokio::process::Command;
 
 use super::{PROGRAM_MAX, storage};
@@ -23,7 +24,9 @@ pub(super) async fn try_image(existing: &Path, kind: &str) -> ImageTrial {
         Ok(scratch) => scratch,
         Err(error) => return ImageTrial::Fails(error.to_string()),
     };
-    match run(scratch.path(), &format!("mkfs.{kind}"), &["-q", "image"]).await {
+    // Some kernels mount btrfs with its default sector size, but not with the one that volumes use.
+    let options: &[&str] = if kind == "btrfs" { &MKFS_BTRFS_OPTIONS } else { &["-q"] };
+    match run(scratch.path(), &format!("mkfs.{kind}"), &[options, &["image"]].concat()).await {
         ImageTrial::Works => {}
         other => return other,
     }

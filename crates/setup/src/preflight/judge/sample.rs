@@ -35,7 +35,7 @@ pub fn good(role: Role) -> Facts {
             address: "10.0.0.1:7100".into(),
             read: ClockRead::Skew { ms: 300, within_ms: 1010 },
         }],
-        restic: true,
+        restic: crate::preflight::facts::Restic::Usable(Some("0.14.0".into())),
         clock_is_kept: Some(true),
         worker: (role == Role::Worker).then(worker),
     }
