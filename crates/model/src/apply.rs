@@ -105,6 +105,7 @@ impl Step<'_> {
             Command::Plan { at_ms, changes } => Ok(self.plan(*at_ms, changes)),
             Command::RecordStatus { reports } => Ok(self.record_status(reports)),
             Command::UpdateUpkeep { version, upkeep } => self.update_upkeep(*version, *upkeep),
+            Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),
             Command::Recover { version, id, manager } => self.recover(*version, *id, manager),
             Command::Secure(secure) => self.secure(secure),
             Command::CreateNetwork { id, spec, pool, at_ms } => {

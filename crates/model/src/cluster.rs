@@ -50,6 +50,18 @@ pub const SNAPSHOT_KEEP_MAX: u32 = 1_000;
 /// No setting is longer than a year.
 const LONGEST_MS: u64 = 366 * 24 * 3600 * 1000;
 
+impl Cluster {
+    /// Refuses a lease that would expire after a single late heartbeat.
+    pub fn check_lease(&self, lease_ms: u64) -> Result<(), Invalid> {
+        let min_ms = self.heartbeat_period_ms.saturating_mul(2);
+        if (min_ms..=LONGEST_MS).contains(&lease_ms) {
+            return Ok(());
+        }
+        let problem = format!("use {min_ms}ms (twice the heartbeat period) up to a year");
+        Err(Invalid { field: "lease".into(), problem })
+    }
+}
+
 impl Upkeep {
     /// Refuses settings that cannot be meant; names the field and its bounds.
     pub fn check(&self) -> Result<(), Invalid> {

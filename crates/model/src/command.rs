@@ -294,6 +294,11 @@ pub enum Command {
         labels: BTreeMap<String, String>,
         at_ms: u64,
     },
+    /// Sets how long a silent worker counts as alive. `version` is that of the cluster object as the user read it.
+    SetLease {
+        version: u64,
+        lease_ms: u64,
+    },
 }
 
 /// A volume that a service needs.

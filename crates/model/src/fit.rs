@@ -15,6 +15,7 @@ use crate::spec::{Port, Resources, TaskSpec};
 use crate::state::State;
 use crate::task::{Desired, Observed, Task};
 use crate::understanding::{KNOWS_COPIES, KNOWS_VOLUMES, encrypts, has_router, is_understood};
+use crate::volume::Volume;
 
 /// Named generic resources a task gets, by kind.
 pub type Names = Vec<(String, Vec<String>)>;
@@ -48,6 +49,8 @@ pub enum Obstacle {
     VolumeMoves,
     /// The disk has no room for a new part of one of its volumes, which has a size.
     VolumeRoom,
+    /// The worker cannot use btrfs, which a new part of one of its volumes needs. Only planners check this.
+    NoBtrfs,
     /// The worker is of an older release, which would not run the task as its spec says.
     Older,
     /// The worker has no router, and the task is for networks.
@@ -78,6 +81,7 @@ impl Obstacle {
             | Obstacle::Volume
             | Obstacle::VolumeMoves
             | Obstacle::VolumeRoom
+            | Obstacle::NoBtrfs
             | Obstacle::Older
             | Obstacle::NoRouter
             | Obstacle::NoNetworkOwner
@@ -124,9 +128,10 @@ pub fn leaving(task: &Task) -> bool {
     task.desired > Desired::Running
 }
 
-/// Returns the named resources that the task would get, or the first obstacle.
+/// Returns the named resources that the task would get, or the first obstacle. This is the check of `apply`, so it must
+/// give the same result in every release.
 pub fn fits(state: &State, node: &Node, seeker: Seeker<'_>) -> Result<Names, Obstacle> {
-    if let Some(obstacle) = fixed(state, node, seeker) {
+    if let Some(obstacle) = fixed_in_apply(state, node, seeker) {
         return Err(obstacle);
     }
     let used = state.usage(node.id).reserved;
@@ -159,6 +164,11 @@ pub fn obstacle(
 
 /// What no leaving task changes: the node's state, and whether it is the right one.
 pub fn fixed(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle> {
+    fixed_in_apply(state, node, seeker).or_else(|| without_btrfs(state, node, seeker))
+}
+
+/// The part of [`fixed`] that managers of all releases check.
+fn fixed_in_apply(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle> {
     unusable(node)
         .or_else(|| belongs_elsewhere(state, node.id, seeker))
         .or_else(|| beyond(state, node, seeker.spec))
@@ -210,6 +220,16 @@ pub fn without_place(state: &State, node: NodeId, seeker: Seeker<'_>) -> Option<
         state.network_named(name).is_some_and(|known| !state.has_address_for(known, holder))
     };
     named.any(|one| is_full(&one.network)).then_some(Obstacle::NetworkFull)
+}
+
+/// The task would create a btrfs image on a node that cannot. Data that is already there keeps its tasks.
+#[inline]
+pub fn without_btrfs(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle> {
+    let is_needed = |volume: &Volume| volume.spec.protection.needs_btrfs();
+    let is_lacking = seeker.spec.uses_volumes()
+        && node.description.lacks_btrfs()
+        && state.volumes_without_part(node.id, seeker).any(is_needed);
+    is_lacking.then_some(Obstacle::NoBtrfs)
 }
 
 /// A network that the task names has no addresses but those that users chose, so that each task counts.

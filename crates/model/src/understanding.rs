@@ -36,6 +36,8 @@ const VOLUME_ROOM: &str = "cluster.volume-room";
 const METRICS_PORT: &str = "cluster.metrics-port";
 /// Where it can be in encrypted networks: who encrypts there, and the public key.
 const ENCRYPTION: &str = "cluster.encryption";
+/// Present if the worker cannot use btrfs. Workers before 0.4.0 do not report this, and count as able to.
+const LACKS_BTRFS: &str = "cluster.lacks-btrfs";
 const BY_KERNEL: &str = "kernel";
 const BY_PROGRAM: &str = "program";
 
@@ -110,6 +112,17 @@ impl NodeDescription {
         self.note(VOLUME_ROOM, bytes);
     }
 
+    /// Whether the worker reported that it cannot create or mount btrfs. `apply` must not depend on this, because
+    /// managers of 0.3.0 do not know the label.
+    pub fn lacks_btrfs(&self) -> bool {
+        self.labels.contains_key(LACKS_BTRFS)
+    }
+
+    /// Records what the worker reported.
+    pub fn set_lacks_btrfs(&mut self, lacks: bool) {
+        self.note(LACKS_BTRFS, lacks.into());
+    }
+
     /// Where the worker serves metrics once there is a token; none: nowhere.
     pub fn metrics_port(&self) -> Option<u16> {
         let port = self.chosen_metrics_port().unwrap_or(WORKER_PORT);
@@ -156,7 +169,8 @@ impl NodeDescription {
     /// The labels that the worker reported.
     pub fn told_labels(&self) -> impl Iterator<Item = (&String, &String)> {
         self.labels.iter().filter(|(name, _)| {
-            ![LABEL, MTU, ENCRYPTION, VOLUME_ROOM, METRICS_PORT].contains(&name.as_str())
+            ![LABEL, MTU, ENCRYPTION, VOLUME_ROOM, METRICS_PORT, LACKS_BTRFS]
+                .contains(&name.as_str())
         })
     }
 }
@@ -213,6 +227,10 @@ mod tests {
         description.set_volume_room(7);
         assert_eq!((description.volume_room(), description.told_labels().count()), (Some(7), 0));
         description.set_volume_room(0);
+        assert!(!description.lacks_btrfs());
+        description.set_lacks_btrfs(true);
+        assert_eq!((description.lacks_btrfs(), description.told_labels().count()), (true, 0));
+        description.set_lacks_btrfs(false);
         for by_kernel in [true, false] {
             let encryption = Encryption { public_key: "00ff".to_owned(), by_kernel };
             description.set_encryption(Some(&encryption));

@@ -22,7 +22,7 @@ pub use copies::why_none as why_no_second_copy;
 use group::Groups;
 pub use restores::node_for as node_for_restore;
 pub use rollback::snapshots_to_go_back;
-pub use takeovers::parts_to_take_over;
+pub use takeovers::{called_off as called_off_takeovers, parts_to_take_over};
 
 /// In one plan; the next one has the rest.
 const CHANGES_MAX: usize = 64;
@@ -120,11 +120,17 @@ fn is_able(node: &Node) -> bool {
     node.state == NodeState::Ready && node.description.understands() >= KNOWS_COPIES
 }
 
+/// Whether the node can create a btrfs image now.
+fn takes_btrfs(node: &Node) -> bool {
+    is_able(node) && !node.description.lacks_btrfs()
+}
+
 fn convert(plan: &mut Plan<'_>, at: &PartAt) {
     let Some((volume, part)) = find(&plan.state, at) else { return };
     let has_rested = part.trouble.iter().all(|it| plan.has_lasted(it.at_ms, CONVERT_AGAIN_MS));
     let is_free = part.is_settled() && part.backups.run.is_none() && has_rested;
-    if volume.is_to_convert(part) && is_free && able_node(&plan.state, part.home).is_some() {
+    if volume.is_to_convert(part) && is_free && plan.state.node(part.home).is_some_and(takes_btrfs)
+    {
         let ticket = (plan.mint)();
         plan.change(at, PartChange::Convert { ticket });
     }

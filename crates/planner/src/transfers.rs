@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use cluster_model::fit::{Coming, Seeker};
 use cluster_model::volume::PartName;
 use cluster_model::volume::moving::Copied;
+use cluster_model::volume::protection::Form;
 use cluster_model::{Command, NodeId, State};
 
 use crate::schedule;
@@ -36,6 +37,10 @@ pub fn stranded(state: &State, now_ms: u64) -> Vec<Command> {
 /// Why the tasks that have a part could not go on where it is to go; none when they can.
 pub fn objection(state: &State, volume: &str, part: PartName, to: NodeId) -> Option<String> {
     let (kept, node) = (state.volume(volume)?.parts.get(&part)?, state.node(to)?);
+    if node.description.lacks_btrfs() && state.volume(volume)?.next_form(kept) == Some(Form::Btrfs)
+    {
+        return Some(format!("{} cannot use btrfs, which this data needs", node.name));
+    }
     let mut coming = Vec::new();
     for task in state.followers(kept, to) {
         let service = state.service(task.service);

@@ -55,16 +55,18 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
         // Without its parts, a volume that no longer asks for btrfs does not show that they are on it.
         let is_btrfs = parts.iter().any(|(.., part)| part.is_btrfs());
         let nodes = view.state.nodes().take_while(|_| is_btrfs);
-        let older = nodes.filter(|node| node.description.understands() < KNOWS_COPIES);
-        let older: Vec<NodeId> = older.map(|node| node.id).collect();
-        tried.extend(&older);
+        let unable = nodes.filter(|node| {
+            node.description.understands() < KNOWS_COPIES || node.description.lacks_btrfs()
+        });
+        let unable: Vec<NodeId> = unable.map(|node| node.id).collect();
+        tried.extend(&unable);
         let seen = schedule::inspect_with(&unbound, task, coming, &tried, view.now_ms);
         // A second copy lacks only the last writes.
         let second = parts.iter().find_map(|(.., part)| part.second.as_ref()).map(|it| it.node);
         let suitable = seen.iter().flat_map(|seen| &seen.tally.suitable).map(|node| node.id);
         let second = suitable.into_iter().find(|id| Some(*id) == second && !tried.contains(id));
         let to = second.or(seen.and_then(|seen| seen.next).map(|next| next.node.id));
-        let Some(to) = to.filter(|to| !older.contains(to)) else {
+        let Some(to) = to.filter(|to| !unable.contains(to)) else {
             nowhere.insert(kind);
             continue;
         };

@@ -53,7 +53,7 @@ calls! {
     Write roll_back_service: RollBackServiceRequest -> pb::RollBackServiceResponse;
     Write steer_rollout: SteerRolloutRequest -> pb::SteerRolloutResponse;
     Read list_revisions: ListRevisionsRequest -> pb::ListRevisionsResponse;
-    Write update_cluster: UpdateClusterRequest -> pb::UpdateClusterResponse;
+    Write update_cluster: UpdateClusterRequest -> pb::UpdateClusterResponse, unless older: older::in_update_cluster;
     Read explain: ExplainRequest -> pb::ExplainResponse;
     Read forecast: ForecastRequest -> pb::ForecastResponse, unless older: older::in_forecast;
     Read logs: LogsRequest -> Streaming<pb::LogsResponse>, unless older: older::in_logs;

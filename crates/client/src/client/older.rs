@@ -7,8 +7,8 @@ use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as types;
 use cluster_wire::releases::{
-    KNOWS_ROUTES, MONITORS, PROTECTS_VOLUMES, QUEUES_CHANGES, REPLACES_SERVICES, SERVES_DOCKER,
-    UNDERSTANDS,
+    CHANGES_LEASE, KNOWS_ROUTES, MONITORS, PROTECTS_VOLUMES, QUEUES_CHANGES, REPLACES_SERVICES,
+    SERVES_DOCKER, UNDERSTANDS,
 };
 use cluster_wire::{Code, Failure};
 
@@ -50,6 +50,10 @@ pub fn in_update(request: &pb::UpdateServiceRequest) -> Newer {
     fields.extend(queued(&request.after));
     fields.extend(routed(request.routing.as_ref()));
     Newer(fields)
+}
+
+pub fn in_update_cluster(request: &pb::UpdateClusterRequest) -> Newer {
+    Newer(request.lease_ms.iter().map(|_| (CHANGES_LEASE, "lease".to_owned())).collect())
 }
 
 pub fn in_logs(request: &pb::LogsRequest) -> Newer {
@@ -235,6 +239,16 @@ mod tests {
         }
         let logs = pb::LogsRequest { route: "a.test".into(), ..Default::default() };
         in_logs(&logs).check(QUEUES_CHANGES).unwrap_err();
+    }
+
+    #[test]
+    fn lease_is_not_sent_to_managers_that_would_ignore_it() {
+        let mut update = pb::UpdateClusterRequest::default();
+        in_update_cluster(&update).check(0).unwrap();
+        update.lease_ms = Some(12_000);
+        let refused = in_update_cluster(&update).check(SERVES_DOCKER).unwrap_err();
+        assert_eq!(refused.code, Code::OlderManager);
+        in_update_cluster(&update).check(CHANGES_LEASE).unwrap();
     }
 
     #[test]

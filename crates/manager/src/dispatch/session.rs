@@ -124,6 +124,7 @@ async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Fail
             description.set_mtu(hello.mtu);
             description.set_metrics_port(hello.metrics_port.and_then(|port| port.try_into().ok()));
             description.set_volume_room(hello.volume_room_bytes);
+            description.set_lacks_btrfs(hello.lacks_btrfs);
             let encryption = hello.encryption.map(|given| {
                 let pb::Encryption { public_key, by_kernel } = given;
                 Encryption { public_key, by_kernel }

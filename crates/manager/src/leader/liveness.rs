@@ -6,6 +6,8 @@
 //! lease, if longer) silence counts again, so a lost node is replaced within 48 s, unless a pause took over half of
 //! that.
 //!
+//! When the lease is shortened, every ready node starts a new one: silence that was allowed until then does not count.
+//!
 //! Rejected: excusing workers while others return (workers of the remaining managers were still declared down); a rate
 //! limit on declaring nodes down (a failed rack would have to wait).
 
@@ -44,6 +46,7 @@ pub async fn run(context: Context, since: Instant) -> anyhow::Result<()> {
             continue;
         };
         leases.look(&view.state, now);
+        leases.set_length(lease_ms, now);
         let (lease, live_nodes) = (Duration::from_millis(lease_ms), &context.dispatch.live_nodes);
         let reported_after = REPORTED_AFTER.min(lease / 2);
         if let Some(orphans) =
@@ -101,6 +104,8 @@ struct Leases {
     since: Instant,
     looked: Instant,
     ready: BTreeMap<NodeId, Instant>,
+    /// The cluster's lease as last seen; 0 before that.
+    lease_ms: u64,
     first: bool,
     /// The nodes that lost their manager when this one began to lead have been found.
     asked: bool,
@@ -108,7 +113,14 @@ struct Leases {
 
 impl Leases {
     fn new(since: Instant) -> Self {
-        Self { since, looked: since, ready: BTreeMap::new(), first: true, asked: false }
+        Self {
+            since,
+            looked: since,
+            ready: BTreeMap::new(),
+            lease_ms: 0,
+            first: true,
+            asked: false,
+        }
     }
 
     fn look(&mut self, state: &State, now: Instant) {
@@ -125,6 +137,13 @@ impl Leases {
             .filter(|node| node.state == NodeState::Ready)
             .map(|node| (node.id, known.get(&node.id).copied().unwrap_or(begin)))
             .collect();
+    }
+
+    /// Restarts all leases if their length was reduced.
+    fn set_length(&mut self, lease_ms: u64, now: Instant) {
+        if lease_ms < std::mem::replace(&mut self.lease_ms, lease_ms) {
+            self.ready.values_mut().for_each(|begun| *begun = now);
+        }
     }
 
     /// Ready nodes that no manager has seen since this one leads; returned only once.
@@ -198,6 +217,22 @@ mod tests {
         let woken = since + DOUBT_MAX * 2;
         leases.look(&state_with(&[1]), woken);
         assert_eq!(leases.last_seen(node, Some(since)), woken);
+    }
+
+    #[test]
+    fn shortening_the_lease_restarts_it_and_lengthening_does_not() {
+        let since = Instant::now();
+        let (node, later) = (NodeId(1), since + Duration::from_secs(20));
+        let mut leases = Leases::new(since);
+        leases.look(&state_with(&[1]), since);
+        for lease_ms in [30_000, 30_000, 60_000] {
+            leases.set_length(lease_ms, later);
+            assert_eq!(leases.last_seen(node, Some(since)), since);
+        }
+        leases.set_length(3_000, later);
+        leases.look(&state_with(&[1]), later + LOOK_PERIOD);
+        leases.set_length(3_000, later + LOOK_PERIOD);
+        assert_eq!(leases.last_seen(node, Some(since)), later);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! It has no task or timer of its own: in a cluster without a target nothing runs. *On failure* the reason goes into
 //! the state, where `cluster info` finds it.
 
+mod sandbox;
 mod schedule;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -18,6 +19,7 @@ use cluster_raft::View;
 use cluster_restic::{Error, Keep, Label, Repository, Target};
 use tokio::task::JoinSet;
 
+pub use self::sandbox::temporary_directory;
 use self::schedule::{Marks, Schedule};
 use crate::context::Context;
 
@@ -99,6 +101,7 @@ async fn store_and_record(context: Context, view: View, at_ms: u64) -> bool {
 
 async fn store(context: &Context, view: View) -> anyhow::Result<()> {
     let settings = view.state.data_settings();
+    sandbox::refuse_private_tmp(&settings.backup_to)?;
     let credentials = credentials(&view.state, settings).unwrap_or_default();
     let target = Target::new(&state_repository(&settings.backup_to), credentials)?;
     let key = settings.backup_key.as_ref().context("the cluster has no key for backups")?;
@@ -131,11 +134,13 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
 
 fn explained(repository: &Repository, error: Error) -> anyhow::Error {
     match (&error, repository.target().path()) {
-        (Error::Denied { .. }, Some(path)) => anyhow::anyhow!(
-            "{error}; on each manager, give {path} to the user cluster-manager and add ReadWritePaths={path} to its \
-             service",
-            path = path.display()
-        ),
+        (Error::Denied { .. }, Some(path)) => {
+            // The repository is a subdirectory of the path that the user configured.
+            anyhow::anyhow!(
+                "{error}; {}",
+                sandbox::write_access_advice(path.parent().unwrap_or(path))
+            )
+        }
         _ => error.into(),
     }
 }

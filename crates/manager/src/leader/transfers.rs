@@ -17,6 +17,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
     let leads_since = Instant::now();
     let mut state_backups = StateBackups::default();
     let mut alerting = Alerting::default();
+    let mut earlier = context.raft.view().state;
     loop {
         tokio::time::sleep(PERIOD).await;
         let view = context.raft.view();
@@ -30,6 +31,21 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
             }
         }
         protect(&context, &state, leads_since).await;
+        let current = context.raft.view().state;
+        record_called_off_takeovers(&context, &earlier, &current).await;
+        earlier = current;
+    }
+}
+
+/// Best effort: the event is missing if the leader changes at this moment.
+async fn record_called_off_takeovers(context: &Context, earlier: &State, current: &State) {
+    let at_ms = context.clock.now_ms();
+    let events = cluster_planner::data::called_off_takeovers(earlier, current, at_ms);
+    if events.is_empty() || current.events().is_none() {
+        return;
+    }
+    if let Err(failure) = context.propose(Command::RecordEvents { events, at_ms }).await {
+        tracing::warn!(reason = %failure, "failed to record that a takeover was called off");
     }
 }
 

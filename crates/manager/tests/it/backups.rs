@@ -19,6 +19,11 @@ fn target(backup_to: &str, backup_credentials: Option<&str>) -> control::UpdateD
     }
 }
 
+/// Managers refuse targets in `/tmp`.
+fn backup_directory() -> std::io::Result<tempfile::TempDir> {
+    tempfile::tempdir_in("/dev/shm")
+}
+
 async fn settings(cluster: &Cluster) -> control::GetDataSettingsResponse {
     let request = control::GetDataSettingsRequest::default();
     cluster.control(0).get_data_settings(request).await.unwrap().into_inner()
@@ -54,7 +59,7 @@ async fn a_cluster_comes_back_from_its_target_and_its_key_without_its_workers() 
     let mut cluster = Cluster::new().await;
     let service = cluster.service("web", 1, 0).await;
     cluster.worker("worker-1").await;
-    let folder = tempfile::tempdir().unwrap();
+    let folder = backup_directory().unwrap();
     let backups = folder.path().join("backups");
     cluster.control(0).update_data_settings(target(backups.to_str().unwrap(), None)).await.unwrap();
     let is_stored = async || (settings(&cluster).await.state_backup_at_ms > 0).then_some(());
@@ -88,7 +93,7 @@ async fn credentials_that_do_not_fit_are_refused_and_a_failure_is_recorded() {
     let create =
         control::CreateFileRequest { kind, name: "keys".into(), content, ..Default::default() };
     cluster.control(0).create_file(create).await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let folder = backup_directory().unwrap();
     let file = folder.path().join("file");
     fs::write(&file, "").unwrap();
     let file = file.to_str().unwrap();

@@ -62,6 +62,9 @@ async fn backups_need_a_place_and_their_key_never_changes() {
     let refused = refusal(control.update_data_settings(target("backups")).await);
     assert_refused(refused, Code::InvalidField, "backup_to");
 
+    let refused = refusal(control.update_data_settings(target("/var/tmp/backups")).await);
+    assert_refused(refused, Code::InvalidField, "backups in /var/tmp would be lost");
+
     // No manager can write there.
     control.update_data_settings(target("/dev/null/one")).await.unwrap();
     let key = control.get_backup_key(ask).await.unwrap().into_inner();
@@ -115,4 +118,32 @@ async fn what_cannot_be_done_for_a_part_is_refused_with_what_can() {
         Code::NotNow,
         "no earlier revision",
     );
+}
+
+#[tokio::test]
+async fn volumes_that_need_btrfs_are_refused_where_no_worker_has_it() {
+    let cluster = Cluster::new().await;
+    let mut control = cluster.control(0);
+    let mut red_hat = cluster.worker("worker-1").await;
+    red_hat.lacks_btrfs = true;
+    let mut home = red_hat.ready(&cluster.managers[0]).await;
+    let refused = refusal(control.create_volume(creation(copies(2, None))).await);
+    assert_refused(refused, Code::NotNow, "no worker can use btrfs");
+    let mut spec = with_volume();
+    let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+    container.mounts[0].volume = protected(copies(1, Some(3)));
+    let request = control::CreateServiceRequest { spec: Some(spec), ..Default::default() };
+    let refused = refusal(control.create_service(request).await);
+    assert_refused(refused, Code::NotNow, "no worker can use btrfs");
+
+    control.create_volume(creation(None)).await.unwrap();
+    let request = control::CreateServiceRequest { spec: Some(with_volume()), ..Default::default() };
+    control.create_service(request).await.unwrap();
+    home.run(1).await;
+    let debian = cluster.worker("worker-2").await;
+    let _session = debian.ready(&cluster.managers[0]).await;
+    let update =
+        control::UpdateVolumeRequest { name: "data".into(), spec: protected(copies(2, None)) };
+    let refused = refusal(control.update_volume(update).await);
+    assert_refused(refused, Code::NotNow, "on worker-1, which cannot use btrfs");
 }

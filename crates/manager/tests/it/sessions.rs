@@ -13,6 +13,28 @@ use cluster_wire::held::{self, HeldTask};
 use crate::harness::{Cluster, Known, eventually, spec};
 
 #[tokio::test]
+async fn the_lease_of_a_running_cluster_can_be_changed() {
+    let cluster = Cluster::new().await;
+    let worker = cluster.worker("worker-1").await;
+    let mut control = cluster.control(0);
+    let version = cluster.info(0).await.unwrap().object_version;
+    let update = |lease_ms, strategy: &str| control::UpdateClusterRequest {
+        version,
+        lease_ms: Some(lease_ms),
+        strategy: strategy.into(),
+        ..Default::default()
+    };
+    let refused = control.update_cluster(update(1, "bin-pack")).await.unwrap_err();
+    assert_eq!(code_of(&refused), Some(Code::InvalidField));
+    assert_eq!(cluster.info(0).await.unwrap().strategy, "spread", "nothing was changed");
+    control.update_cluster(update(60_000, "bin-pack")).await.unwrap();
+    let info = cluster.info(0).await.unwrap();
+    assert_eq!((info.lease_ms, info.strategy.as_str()), (60_000, "bin-pack"));
+    let session = worker.ready(&cluster.managers[0]).await;
+    assert_eq!(session.heard.welcome.as_ref().unwrap().lease_ms, 60_000);
+}
+
+#[tokio::test]
 async fn a_task_is_assigned_reported_and_published() {
     let cluster = Cluster::new().await;
     let worker = cluster.worker("worker-1").await;

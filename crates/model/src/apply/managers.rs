@@ -37,6 +37,13 @@ impl Step<'_> {
         self.edit_cluster(|cluster| cluster.upkeep = upkeep)
     }
 
+    pub(super) fn set_lease(&mut self, version: u64, lease_ms: u64) -> Result<Reply, Refusal> {
+        self.same_cluster(version)?;
+        let cluster = self.state.cluster().ok_or(Refusal::NotBootstrapped)?;
+        cluster.check_lease(lease_ms).map_err(Refusal::Invalid)?;
+        self.edit_cluster(|cluster| cluster.lease_ms = lease_ms)
+    }
+
     /// Workers may follow endpoints that are newer than the state that was taken over; with the
     /// index of this entry, which is beyond all they saw, the present ones are news to them.
     pub(super) fn recover(

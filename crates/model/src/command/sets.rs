@@ -21,8 +21,10 @@ const OF_PROTECTION: u8 = 9;
 const OF_MONITORING: u8 = 10;
 /// The set of 0.3.0, which also brought sets 5 to 10. Later releases open one set each.
 const OF_0_3: u8 = 11;
+/// The set of 0.4.0.
+const OF_0_4: u8 = 12;
 /// The newest set that this program understands.
-pub const COMMANDS: u8 = OF_0_3;
+pub const COMMANDS: u8 = OF_0_4;
 
 /// Managers of 0.1.0 refuse more, and their states would differ from ours.
 const PORTS_OF_0_1: usize = 256;
@@ -84,6 +86,7 @@ impl Command {
             Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
             Command::By { command, .. } => command.set().max(OF_MONITORING),
             Command::LabelFile { .. } => OF_0_3,
+            Command::SetLease { .. } => OF_0_4,
             Command::Bootstrap(_)
             | Command::RemoveService { .. }
             | Command::RollBackService { .. }

@@ -55,17 +55,23 @@ impl State {
         parts.find(|(.., part)| part.is_closed() || is_left(part)).map(|(volume, ..)| volume)
     }
 
+    /// The volumes of which the task would create a new part if it ran on the node.
+    pub(crate) fn volumes_without_part<'a>(
+        &'a self,
+        node: NodeId,
+        seeker: Seeker<'a>,
+    ) -> impl Iterator<Item = &'a Volume> {
+        let volumes = seeker.spec.volumes().filter_map(|name| self.volume(name));
+        volumes.filter(move |volume| match self.part_for(volume, seeker.service, seeker.task) {
+            Some((_, part)) => part.is_none(),
+            None => !volume.parts.contains_key(&PartName::Node(node)),
+        })
+    }
+
     /// The task would begin parts with a size there, for which the disk has no room beside those that are there.
     pub fn lacks_volume_room(&self, node: NodeId, seeker: Seeker<'_>) -> bool {
-        let new = |name| {
-            let volume = self.volume(name).filter(|volume| volume.spec.size_bytes > 0)?;
-            let is_there = match self.part_for(volume, seeker.service, seeker.task) {
-                Some((_, part)) => part.is_some(),
-                None => volume.parts.contains_key(&PartName::Node(node)),
-            };
-            (!is_there).then_some(volume.spec.size_bytes)
-        };
-        let wanted = seeker.spec.volumes().filter_map(new).fold(0, u64::saturating_add);
+        let sizes = self.volumes_without_part(node, seeker).map(|volume| volume.spec.size_bytes);
+        let wanted = sizes.fold(0, u64::saturating_add);
         if wanted == 0 {
             return false;
         }

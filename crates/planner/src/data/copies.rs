@@ -6,7 +6,7 @@ use cluster_model::volume::{Part, Volume};
 use cluster_model::{Availability, Node, NodeId, State};
 
 use super::group::Group;
-use super::{Plan, find, is_able};
+use super::{Plan, find, takes_btrfs};
 use crate::storm::zone;
 
 /// A node that is silent, or does not take the data, is replaced after so long.
@@ -59,6 +59,7 @@ fn must_go(plan: &Plan<'_>, group: &Group, second: &SecondCopy) -> bool {
         && plan.has_lasted(second.since_ms, PATIENCE_MS);
     is_silent
         || never_fills
+        || !second.is_whole() && node.description.lacks_btrfs()
         || node.spec.availability == Availability::Drain
         || !group.admits(&plan.state, node)
 }
@@ -74,7 +75,7 @@ fn choose(
     let own_zone = state.node(home).map(zone);
     let has_room = |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes);
     let others = state.nodes().filter(|node| node.id != home && !tried.contains(&node.id));
-    let mut nodes: Vec<&Node> = others.filter(|node| is_able(node) && has_room(node)).collect();
+    let mut nodes: Vec<&Node> = others.filter(|node| takes_btrfs(node) && has_room(node)).collect();
     nodes.sort_by_cached_key(|node| {
         (Some(zone(node)) == own_zone, state.volume_bytes(node.id), node.id)
     });
@@ -84,11 +85,22 @@ fn choose(
 
 /// Why a part has no second copy although its volume asks for one.
 pub fn why_none(state: &State, volume: &Volume, part: &Part) -> Option<&'static str> {
+    let lacks_btrfs = |node: &Node| node.description.lacks_btrfs();
+    let others = || state.nodes().filter(|node| node.id != part.home);
     (volume.spec.protection.second_copy && part.second.is_none()).then(|| match part {
         _ if state.is_away(part) => "its home is down",
+        _ if !part.is_btrfs() && state.node(part.home).is_some_and(lacks_btrfs) => {
+            "its home cannot use btrfs"
+        }
         _ if !part.is_btrfs() => "it is converted first",
         _ if !part.written => "it has no data yet",
         _ if !part.is_settled() => "it is being moved or restored",
+        _ if others().next().is_some() && others().all(lacks_btrfs) => {
+            "no other node can use btrfs"
+        }
+        _ if others().any(lacks_btrfs) => {
+            "no other node that can use btrfs has room for it and could run its tasks"
+        }
         _ => "no other node has room for it and could run its tasks",
     })
 }

@@ -4,10 +4,11 @@
 use std::ops::Deref;
 
 use cluster_model::State;
+use cluster_model::event::{Event, Happened, Kind};
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::Part;
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
-use cluster_model::volume::copies::{Cause, LEASE_OVER_MS, Takeover};
+use cluster_model::volume::copies::{Cause, CopyState, LEASE_OVER_MS, Takeover};
 
 use super::group::Group;
 use super::{Plan, find};
@@ -52,6 +53,36 @@ pub fn parts_to_take_over(
         )),
     });
     checked.collect()
+}
+
+/// Events for the takeovers that were under way in `before` and have since ended without a change of the home.
+///
+/// `apply` cannot record them, because managers of 0.3.0 do not, and all managers must have the same history.
+pub fn called_off(before: &State, state: &State, at_ms: u64) -> Vec<Event> {
+    let mut events = Vec::new();
+    for (volume, earlier) in before.volumes() {
+        for (name, earlier) in &earlier.parts {
+            let Some(takeover) = earlier.takeover() else { continue };
+            let at = PartAt { volume: volume.to_owned(), part: *name, epoch: earlier.epoch };
+            // A takeover that succeeds gives the part a new epoch.
+            let Some((_, part)) = find(state, &at) else { continue };
+            if part.takeover().is_some() {
+                continue;
+            }
+            let why = match &part.second {
+                _ if takeover.cause != Cause::Failed && !state.is_away(part) => {
+                    ": its home is back"
+                }
+                Some(second) if state.is_down(second.node) => ": the second copy's node is down",
+                Some(second) if second.trouble.is_some() => ": the second copy reported an error",
+                Some(second) if second.state != CopyState::Current => ": the second copy is late",
+                _ => "",
+            };
+            let text = format!("the takeover of part {name} was called off{why}").into();
+            events.push(Event::new(at_ms, Kind::Volume, volume, Happened::Noted { text }));
+        }
+    }
+    events
 }
 
 fn go_on(plan: &mut Plan<'_>, group: &Group, ordered: &[(&PartAt, &Part)], takeover: &Takeover) {

@@ -138,6 +138,10 @@ fn one(
         Obstacle::NoEncryption => format!(
             "install WireGuard on {node} (a kernel with it, or the package wireguard-go) and restart its worker"
         ),
+        Obstacle::NoBtrfs => format!(
+            "run `clusterctl doctor` on {node} to see what btrfs needs there, and then restart its worker; or turn \
+             off the volume's snapshots and second copy"
+        ),
         Obstacle::VolumeRoom => {
             format!("free room on the disk of {node}, or make the volume smaller")
         }

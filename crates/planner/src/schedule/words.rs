@@ -223,6 +223,7 @@ impl<'a> Tally<'a> {
                 format!("{} for data that is being copied or restored", many("waits", "wait"))
             }
             Obstacle::VolumeRoom => format!("{has} no room on the disk for its volume"),
+            Obstacle::NoBtrfs => "cannot use btrfs, which its volume needs".to_owned(),
             Obstacle::Older => format!(
                 "{} an older release, which does not know all options of this container",
                 many("runs", "run")

@@ -1,6 +1,7 @@
 //! Second copies, takeovers, backups and restores, as the leader plans them and workers report them.
 
 mod backups;
+mod btrfs;
 mod copies;
 mod interrupted;
 mod random;

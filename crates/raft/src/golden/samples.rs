@@ -36,7 +36,7 @@ const TASK: TaskId = TaskId(1000);
 const AT_MS: u64 = 1_700_000_000_000;
 
 /// Number of kinds that `kind` tells apart.
-pub(super) const KINDS: usize = 46;
+pub(super) const KINDS: usize = 47;
 
 /// A command's kind. A new one needs a number here and a sample below.
 pub(super) fn kind(command: &Command) -> usize {
@@ -87,6 +87,7 @@ pub(super) fn kind(command: &Command) -> usize {
         Command::RecordEvents { .. } => 43,
         Command::LabelFile { .. } => 45,
         Command::By { .. } => 44,
+        Command::SetLease { .. } => 46,
     }
 }
 
@@ -138,6 +139,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         ("set-manager-token", Command::SetManagerToken(Secret::new("manager-two".into()))),
         ("record-status", Command::RecordStatus { reports: reports() }),
         ("update-upkeep", Command::UpdateUpkeep { version: 1, upkeep: upkeep() }),
+        ("set-lease", Command::SetLease { version: 1, lease_ms: 12_000 }),
         ("recover", Command::Recover { version: 1, id: NodeId(3), manager: manager("m3") }),
     ]
     .map(|(name, command)| (name.to_owned(), command))

@@ -186,6 +186,7 @@ impl Agent {
             metrics_port: self.scraping.chosen_port.map(u32::from),
             mtu: self.node.parts.network.mtu(),
             volume_room_bytes: crate::volumes::sized::room(&self.node.data).unwrap_or(0),
+            lacks_btrfs: !self.node.parts.file_systems.supports_btrfs(),
             encryption: self.node.parts.network.encryption().map(|encryption| pb::Encryption {
                 public_key: encryption.public_key,
                 by_kernel: encryption.by_kernel,

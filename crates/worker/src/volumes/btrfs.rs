@@ -7,6 +7,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use cluster_model::volume::protection::MKFS_BTRFS_OPTIONS;
+use nix::errno::Errno;
+use nix::mount::{MsFlags, mount};
+
 use super::sized::run;
 
 /// `mkfs.btrfs` refuses less than 109 MiB.
@@ -30,10 +34,46 @@ pub fn command() -> Command {
 
 /// In a file that has its size.
 pub(super) fn make(file: &Path) -> io::Result<()> {
-    let how = ["--quiet", "--force", "--nodiscard", "--metadata", "single", "--data", "single"];
-    // With the usual nodes of 16 KiB, an image that large files have filled has no room for a snapshot or a rename.
-    let small_nodes = ["--sectorsize", "4096", "--nodesize", "4096"];
-    call("mkfs.btrfs", &[&how[..], &small_nodes].concat(), &[file]).map(drop)
+    call("mkfs.btrfs", &MKFS_BTRFS_OPTIONS, &[file]).map(drop)
+}
+
+/// Checks that this machine can create and mount btrfs images, or returns why not. `directory` is any that exists.
+///
+/// This runs before each session, so it creates no image as `doctor` does: that would delay the first heartbeat.
+pub(super) fn check_support(directory: &Path) -> Result<(), String> {
+    check_programs(&std::env::var_os("PATH").unwrap_or_default())?;
+    if !kernel_supports("btrfs", directory) {
+        return Err("the kernel has no btrfs".to_owned());
+    }
+    if !["/dev/loop-control", "/dev/loop0"].iter().any(|device| Path::new(device).exists()) {
+        return Err("there are no loop devices".to_owned());
+    }
+    // Older kernels with pages above 4 KiB support only sectors of the page size.
+    match std::fs::read_to_string("/sys/fs/btrfs/features/supported_sectorsizes") {
+        Ok(sizes) if !sizes.split_whitespace().any(|size| size == "4096") => {
+            Err("the kernel's btrfs does not support sectors of 4 KiB".to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_programs(search_path: &OsStr) -> Result<(), String> {
+    let is_installed = |program: &&str| {
+        std::env::split_paths(search_path).any(|path| path.join(program).is_file())
+    };
+    match ["mkfs.btrfs", "btrfs"].into_iter().find(|program| !is_installed(program)) {
+        Some(program) => Err(format!("{program} is not installed")),
+        None => Ok(()),
+    }
+}
+
+fn kernel_supports(file_system: &str, directory: &Path) -> bool {
+    let loaded = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
+    // The mount always fails, because its source is no block device. But the kernel first tries to load the module, and
+    // returns ENODEV only if there is none.
+    loaded.split_whitespace().any(|name| name == file_system)
+        || mount(Some("/dev/null"), directory, Some(file_system), MsFlags::MS_RDONLY, None::<&str>)
+            != Err(Errno::ENODEV)
 }
 
 /// The size of the file system in an image; none: it is not btrfs.
@@ -122,4 +162,22 @@ fn call(program: &str, words: &[&str], paths: &[&Path]) -> io::Result<String> {
         }
         _ => error,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn support_needs_both_programs_and_the_kernel_module() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        for missing in ["mkfs.btrfs", "btrfs"] {
+            assert_eq!(check_programs(path.as_ref()), Err(format!("{missing} is not installed")));
+            File::create(path.join(missing)).unwrap();
+        }
+        assert_eq!(check_programs(path.as_ref()), Ok(()));
+        assert!(!kernel_supports("no-such-file-system", path));
+        assert_eq!(check_support(path), Ok(()));
+    }
 }

@@ -61,6 +61,11 @@ pub trait FileSystems: Send + Sync {
     /// `to` gets the files of `from` and no others, durably. Any folders of this node will do.
     async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), String>;
 
+    /// Whether this machine can create and mount btrfs.
+    fn supports_btrfs(&self) -> bool {
+        true
+    }
+
     /// An empty subvolume. This and all below are for btrfs.
     fn create(&self, subvolume: &Path) -> io::Result<()>;
     /// Whole or not at all, and durable. Fails if `to` is there.

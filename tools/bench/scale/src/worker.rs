@@ -168,6 +168,7 @@ impl Worker {
             mtu: 0,
             encryption: None,
             volume_room_bytes: 0,
+            lacks_btrfs: false,
             metrics_port: None,
         };
         out.try_send(pb::WorkerMessage { item: Some(Said::Hello(hello)) }).map_err(|_| false)?;

@@ -21,13 +21,18 @@ use crate::invocation::Invocation;
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("setting").multiple(true).args([
     "strategy", "replace_dead_managers_after", "snapshot_every", "snapshot_keep", "cert_validity",
-    "rotate_data_keys",
+    "rotate_data_keys", "lease",
 ])))]
 pub struct Args {
     /// Default placement strategy of services: spread: the emptiest nodes first; bin-pack: the
     /// fullest nodes that have room
     #[arg(long)]
     strategy: Option<Strategy>,
+
+    /// How long a silent worker counts as alive before it is declared down; at least twice the
+    /// heartbeat period
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    lease: Option<Duration>,
 
     /// Promote a spare when a voting manager has been unreachable for this long; off: never
     #[arg(long, value_name = "DURATION|off", value_parser = or_off)]
@@ -68,6 +73,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         replace_dead_managers_after_ms: args.replace_dead_managers_after,
         snapshot_every_ms: args.snapshot_every,
         snapshot_keep: args.snapshot_keep,
+        lease_ms: args.lease.map(|lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)),
     };
     let secures = args.cert_validity.is_some() || args.rotate_data_keys;
     let of_routes = args.ingress.request()?;

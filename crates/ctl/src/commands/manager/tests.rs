@@ -91,6 +91,13 @@ fn upkeep_is_set_and_shown() {
     assert_eq!(sent.replace_dead_managers_after_ms, Some(300_000));
     assert_eq!((sent.snapshot_every_ms, sent.snapshot_keep), (Some(0), None));
     assert_eq!(sent.strategy, "");
+    let (ran, manager) = run(script(), &["cluster", "update", "--lease", "12s"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    assert_eq!(manager.sent::<pb::UpdateClusterRequest>().remove(0).lease_ms, Some(12_000));
+    let older = Script { understands: Some(cluster_wire::releases::SERVES_DOCKER), ..script() };
+    let (ran, manager) = run(older, &["cluster", "update", "--lease", "12s"]);
+    assert!(ran.err.contains("E0312"), "{}", ran.err);
+    assert!(manager.sent::<pb::UpdateClusterRequest>().is_empty());
     let (ran, _manager) = run(script(), &["cluster", "update"]);
     assert_eq!(ran.code, 2, "{}", ran.err);
     let (ran, _manager) = run(script(), &["cluster", "info"]);

@@ -72,7 +72,8 @@ pub async fn update_cluster(
         text => Some(spec::strategy_from_str(text).map_err(Failure::from)?),
     };
     let view = context.read(false).await?;
-    let present = lookup::cluster(&view.state)?.upkeep;
+    let cluster = lookup::cluster(&view.state)?;
+    let present = cluster.upkeep;
     let every_ms = request.snapshot_every_ms.unwrap_or(present.snapshot_every_ms);
     let keep = match request.snapshot_keep {
         Some(keep) => keep,
@@ -89,6 +90,11 @@ pub async fn update_cluster(
     // Before anything is changed: one wrong setting changes none.
     upkeep.check().map_err(Failure::from)?;
     let mut version = request.version;
+    // The lease goes first, because it is refused if it is invalid or some manager is too old for it.
+    if let Some(lease_ms) = request.lease_ms.filter(|lease_ms| *lease_ms != cluster.lease_ms) {
+        (version, _) = context.propose(Command::SetLease { version, lease_ms }).await?;
+        tracing::info!(lease_ms, "cluster updated");
+    }
     if let Some(strategy) = strategy {
         (version, _) = context.propose(Command::UpdateCluster { version, strategy }).await?;
         tracing::info!(strategy = request.strategy, "cluster updated");

@@ -1,6 +1,7 @@
 //! Volumes as objects of their own. Those that come with a service are in `service::needs`.
 
 pub mod backups;
+pub mod btrfs;
 pub mod copies;
 mod protection;
 
@@ -51,6 +52,7 @@ pub async fn create_volume(
     let names_copies = spec.protection.as_ref().is_some_and(|asked| asked.copies > 0);
     let settings = context.raft.look(|view| view.state.data_settings().clone());
     let spec = volume_spec_from_pb(spec)?.completed(&settings, names_copies);
+    context.raft.look(|view| btrfs::admit(&view.state, &name, &spec))?;
     let from = match from_node.as_str() {
         "" => None,
         text => {
@@ -60,7 +62,11 @@ pub async fn create_volume(
                 let message = "field `from_path`: write the absolute path of a folder on that node";
                 return Err(Failure::new(Code::InvalidField, message));
             }
-            Some((Source { node: worker(&state, text)?, path: from_path }, mint()))
+            let node = worker(&state, text)?;
+            if spec.protection.needs_btrfs() {
+                btrfs::admit_on(&state, &name, node)?;
+            }
+            Some((Source { node, path: from_path }, mint()))
         }
     };
     let (name, at_ms) = (&name, context.clock.now_ms());
@@ -99,6 +105,7 @@ pub async fn update_volume(
             Some(0) => spec.protection.second_copy = kept.second_copy,
             Some(_) => {}
         }
+        btrfs::admit(&state, &name, &spec)?;
         spec = protection::sized(context, &state, &name, volume, spec).await?;
     }
     drop(state);

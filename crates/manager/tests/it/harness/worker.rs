@@ -27,6 +27,7 @@ pub struct Worker {
     /// It answers questions about images.
     pub has_images: bool,
     pub understands: u32,
+    pub lacks_btrfs: bool,
     pub knows_exec: bool,
 }
 
@@ -40,6 +41,7 @@ impl Worker {
             held: Vec::new(),
             has_images: false,
             understands: cluster_model::understanding::UNDERSTANDS,
+            lacks_btrfs: false,
             knows_exec: true,
         }
     }
@@ -64,6 +66,7 @@ impl Worker {
             mtu: 0,
             encryption: None,
             volume_room_bytes: 0,
+            lacks_btrfs: self.lacks_btrfs,
             metrics_port: None,
         }
     }

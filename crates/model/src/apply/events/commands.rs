@@ -92,6 +92,7 @@ fn told(state: &State, command: &Command) -> Option<Told> {
         }
         Command::ChangeIngress(IngressChange::Settings(_)) => setting("the set-up of routes"),
         Command::UpdateCluster { .. } => setting("the placement strategy"),
+        Command::SetLease { .. } => setting("the workers' lease"),
         Command::UpdateUpkeep { .. } => setting("the managers' upkeep"),
         Command::ChangeData { change: DataChange::Settings { .. }, .. } => {
             setting("the set-up of backups")

@@ -28,6 +28,20 @@ fn a_recovery_is_applied_once_and_leaves_one_manager() {
 }
 
 #[test]
+fn lease_changes_within_bounds_and_only_at_the_version_read() {
+    let (mut fixture, version) = founded();
+    for lease_ms in [0, 1_999, u64::MAX] {
+        let refused = fixture.apply(Command::SetLease { version, lease_ms });
+        assert!(matches!(refused, Err(Refusal::Invalid(_))), "{lease_ms}");
+    }
+    let command = Command::SetLease { version, lease_ms: 2_000 };
+    assert!(command.set() > 11, "managers of 0.3.0 must not receive it");
+    fixture.apply(command.clone()).unwrap();
+    assert_eq!(fixture.state.cluster().unwrap().lease_ms, 2_000);
+    assert!(matches!(fixture.apply(command), Err(Refusal::VersionMoved { .. })));
+}
+
+#[test]
 fn upkeep_has_bounds_and_a_version() {
     let (mut fixture, version) = founded();
     let upkeep = |after, every, keep| Upkeep {

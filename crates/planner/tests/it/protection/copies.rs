@@ -1,6 +1,7 @@
 //! Where second copies go, and when they take over.
 
 use cluster_model::Availability;
+use cluster_model::event::Happened;
 use cluster_model::spec::Disconnect;
 use cluster_model::volume::copies::{Cause, LEASE_OVER_MS};
 use cluster_model::volume::protection::Form;
@@ -99,6 +100,33 @@ fn a_home_that_was_back_for_a_moment_is_waited_for_anew() {
     world.change(DataChange::TakeOver { parts, order: first, ticket: 1 }).expect_err("it ran");
     world.protect(2);
     assert!(world.part("data").takeover().is_some_and(|it| it.order > first && !it.ready));
+}
+
+#[test]
+fn only_a_takeover_that_is_called_off_gets_that_event() {
+    let texts_after = |then: fn(&mut World, NodeId)| {
+        let mut world = copied_world(3, &["data"]);
+        let home = lose_home(&mut world);
+        let before = world.state.clone();
+        then(&mut world, home);
+        world.protect(2 * LEASE_OVER_S);
+        let events = cluster_planner::data::called_off_takeovers(&before, &world.state, 1);
+        let texts = events.into_iter().map(|event| match event.happened {
+            Happened::Noted { text } => format!("{}: {text}", event.name),
+            other => panic!("unexpected event {other:?}"),
+        });
+        texts.collect::<Vec<_>>()
+    };
+    assert_eq!(
+        texts_after(|world, home| world.join(home, 1024 * MIB)),
+        ["data: the takeover of part 1 was called off: its home is back"]
+    );
+    assert_eq!(
+        texts_after(|world, _| ready(world, "data", true)),
+        ["data: the takeover of part 1 was called off: the second copy is late"]
+    );
+    assert!(texts_after(|_, _| ()).is_empty(), "it is still under way");
+    assert!(texts_after(|world, _| ready(world, "data", false)).is_empty(), "it succeeded");
 }
 
 #[test]

@@ -157,6 +157,14 @@ impl FileSystems for ImageFiles {
         sending::copy_files(&self.data, from, to).await
     }
 
+    fn supports_btrfs(&self) -> bool {
+        let checked = btrfs::check_support(self.data.root());
+        if let Err(reason) = &checked {
+            tracing::info!(reason, "this node cannot hold volumes with snapshots or second copies");
+        }
+        checked.is_ok()
+    }
+
     fn create(&self, subvolume: &Path) -> io::Result<()> {
         btrfs::create(subvolume)
     }

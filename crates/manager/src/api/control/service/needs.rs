@@ -15,6 +15,7 @@ use cluster_wire::ingress::routing_from_pb;
 use cluster_wire::spec::volume_spec_from_pb;
 use cluster_wire::{Code, Failure};
 
+use crate::api::control::volumes::btrfs;
 use crate::context::Context;
 
 /// Volumes by name, as the mounts of a request describe them, and whether they name a number of copies.
@@ -73,6 +74,12 @@ pub async fn propose(
     let state = context.raft.view().state;
     refuse_mismatch(&state, &needs.volumes)?;
     let all = with_needs(&state, &command, needs);
+    if let Some(
+        Command::WriteService { volumes, .. } | Command::WriteRoutedService { volumes, .. },
+    ) = &all
+    {
+        admit_new_volumes(&state, volumes)?;
+    }
     drop(state);
     let Some(all) = all else {
         return context.propose(command).await;
@@ -99,6 +106,7 @@ pub async fn queue(
     context.raft.look(|view| refuse_mismatch(&view.state, &needs.volumes))?;
     let id = change.id();
     let volumes = context.raft.look(|view| new_volumes(&view.state, change.spec(), needs.volumes));
+    context.raft.look(|view| admit_new_volumes(&view.state, &volumes))?;
     let command = match context.raft.look(|view| routing_of(&view.state, &change, needs.routing)) {
         Some(routing) => {
             let (service, contents) = (change, Vec::new());
@@ -159,6 +167,12 @@ fn new_volumes(state: &State, spec: &ServiceSpec, mut wanted: VolumeSpecs) -> Ve
         volumes.push(NewVolume { name: name.to_owned(), spec });
     }
     volumes
+}
+
+/// Checks only the volumes that do not exist yet, because `apply` leaves the others as they are.
+fn admit_new_volumes(state: &State, volumes: &[NewVolume]) -> Result<(), Failure> {
+    let mut new = volumes.iter().filter(|new| state.volume(&new.name).is_none());
+    new.try_for_each(|new| btrfs::admit(state, &new.name, &new.spec))
 }
 
 /// An existing volume must match what the mount describes.

@@ -6,7 +6,7 @@ use cluster_model::State;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::backups::Work;
 use cluster_model::volume::change::{DataChange, Earlier, PartAt, PartChange};
-use cluster_model::volume::protection::{DataSettings, Protection};
+use cluster_model::volume::protection::{DataSettings, Form, Protection};
 use cluster_model::volume::{PartName, Per, VolumeSpec};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::restore_volume_request::Source;
@@ -17,11 +17,11 @@ use cluster_restic::{Invalid, Target};
 use cluster_wire::backups::is_dump;
 use cluster_wire::{Code, Failure};
 
-use super::{change, find_part, part_at, refuse_plain, worker};
+use super::{btrfs, change, find_part, part_at, refuse_plain, worker};
 use crate::context::Context;
 use crate::dispatch::volumes::repository;
 use crate::ids::{self, mint};
-use crate::leader::state_backup::credentials;
+use crate::leader::state_backup::{credentials, temporary_directory};
 
 /// For a worker to read the list of a repository.
 const LISTING: Duration = Duration::from_secs(25);
@@ -60,6 +60,15 @@ pub async fn update_data_settings(
         settings.backup_credentials =
             backup_credentials.clone().unwrap_or(settings.backup_credentials);
         check_target(&state, &settings)?;
+        // A path that an earlier release accepted stays valid.
+        let is_new = settings.backup_to != state.data_settings().backup_to;
+        if let Some(directory) = temporary_directory(&settings.backup_to).filter(|_| is_new) {
+            let message = format!(
+                "field `backup_to`: backups in {directory} would be lost, because the managers' service has a private \
+                 {directory} that systemd deletes when it stops; choose another directory"
+            );
+            return Err(Failure::new(Code::InvalidField, message));
+        }
     }
     let second_copy = volume_copies.map(|copies| copies == 2);
     let key = Secret::new(ids::request_id() + &ids::request_id());
@@ -149,13 +158,18 @@ pub async fn restore_volume(
     let (from, ticket) = (earlier(&state, &request)?, mint());
     let node = (!request.node.is_empty()).then(|| worker(&state, &request.node)).transpose()?;
     if request.as_volume.is_empty() {
-        let (at, _) = part_at(&state, &request.volume, &request.part).map_err(|mut failure| {
-            if matches!(from, Earlier::Backup { .. }) && failure.code != Code::InvalidField {
-                failure.message += "; restore its backup into a new volume with --as";
-            }
-            failure
-        })?;
+        let (at, kept) =
+            part_at(&state, &request.volume, &request.part).map_err(|mut failure| {
+                if matches!(from, Earlier::Backup { .. }) && failure.code != Code::InvalidField {
+                    failure.message += "; restore its backup into a new volume with --as";
+                }
+                failure
+            })?;
         let (part, home_is_off) = (at.to_string(), request.home_is_off);
+        let form = state.volume(&at.volume).and_then(|volume| volume.next_form(kept));
+        if let Some(node) = node.filter(|_| form == Some(Form::Btrfs)) {
+            btrfs::admit_on(&state, &at.volume, node)?;
+        }
         let node = node.or_else(|| beside_others(&state, &at));
         let restore = PartChange::Restore { from, node, home_is_off, ticket };
         change(context, DataChange::Part { at, change: restore }).await?;
@@ -180,8 +194,15 @@ pub async fn restore_volume(
         let free = state.node(*id).and_then(|node| state.free_volume_bytes(node));
         free.is_none_or(|free| free >= spec.size_bytes.into())
     };
-    let node = node.or_else(|| backups::readers(&state, kept).find(has_room));
+    btrfs::admit(&state, &name, &spec)?;
+    let admit = |node| match spec.protection.needs_btrfs() {
+        true => btrfs::admit_on(&state, &name, node),
+        false => Ok(()),
+    };
+    let suits = |node: &_| has_room(node) && admit(*node).is_ok();
+    let node = node.or_else(|| backups::readers(&state, kept).find(suits));
     let node = node.ok_or_else(no_worker)?;
+    admit(node)?;
     let shown = format!("{name}/{}", if part == PartName::All { part } else { PartName::Slot(1) });
     let spec = Box::new(spec);
     change(context, DataChange::RestoreAs { name, spec, volume, part, from, node, ticket }).await?;
