@@ -17,7 +17,8 @@ pub struct Totals {
     pub memory_total_bytes: u64,
     pub memory_available_bytes: u64,
     pub load1: f64,
-    /// The names of all block devices, by their numbers.
+    /// The names of block devices, by their numbers. Loop devices are left out, because their I/O is also counted on
+    /// the disk that holds their file.
     pub devices: BTreeMap<(u32, u32), String>,
     hardware: BTreeSet<(u32, u32)>,
     /// Bytes so far, of hardware alone: what passes LVM, RAID, a bond or a tunnel would count twice.
@@ -50,7 +51,9 @@ impl Totals {
         let with_paths: BTreeSet<String> =
             block_devices(&diskstats).filter_map(|path| nvme_disk_of(path.name)).collect();
         for device in block_devices(&diskstats) {
-            totals.devices.insert(device.number, device.name.to_owned());
+            if !device.name.starts_with("loop") {
+                totals.devices.insert(device.number, device.name.to_owned());
+            }
             if is_disk(root, device.name)
                 && block_folder(root, device.name).join("device").exists()
                 && let [_, _, read, _, _, _, write, ..] = device.columns[..]
@@ -123,6 +126,15 @@ mod tests {
         fs::write(at(NET).join("dev"), cards.iter().map(card).collect::<String>()).unwrap();
         fs::write(at("proc/stat"), "cpu  100 0 50 900 70 0 25 25 40 0\ncpu0 1\ncpu1 1\n").unwrap();
         Totals::read(root.path())
+    }
+
+    #[test]
+    fn loop_devices_get_no_container_metrics() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("proc")).unwrap();
+        let diskstats = "7 0 loop0 1 1 8 1 1 1 8 1 0 1 1\n254 0 vda 1 1 8 1 1 1 8 1 0 1 1\n";
+        fs::write(root.path().join("proc/diskstats"), diskstats).unwrap();
+        assert_eq!(Totals::read(root.path()).devices, [((254, 0), "vda".to_owned())].into());
     }
 
     #[test]

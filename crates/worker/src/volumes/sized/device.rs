@@ -10,6 +10,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::sys::statfs::{EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, statfs};
 
 /// What a container had mounted the kernel lets go of soon after its end.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -50,7 +51,23 @@ impl Device {
         }
         // While somebody has it, the kernel only notes that it is to go with the last one.
         run("losetup", &["--detach".as_ref(), path.as_ref()])?;
-        Ok(Self { path, _open: open })
+        let device = Self { path, _open: open };
+        if let Err(error) = device.use_direct_io(image) {
+            tracing::debug!(%error, image = %image.display(), "a loop device uses buffered I/O");
+        }
+        Ok(device)
+    }
+
+    /// Keeps the volume's data from being cached a second time, as pages of the image.
+    ///
+    /// This is a separate step after attaching, because the kernel would otherwise raise the device's logical block size
+    /// to that of the disk, and an ext4 with smaller blocks would no longer mount. Here it refuses instead.
+    fn use_direct_io(&self, image: &Path) -> io::Result<()> {
+        // Pages may change while they are written directly, which breaks the checksums of btrfs and ZFS.
+        if ![EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC].contains(&statfs(image)?.filesystem_type()) {
+            return Err(io::Error::other("the image is on neither ext4 nor XFS"));
+        }
+        run("losetup", &["--direct-io=on".as_ref(), self.path.as_ref()]).map(drop)
     }
 
     /// Whether nobody has it mounted, in any container or other place.

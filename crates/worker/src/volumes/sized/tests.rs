@@ -168,3 +168,28 @@ fn the_first_btrfs_image_closes_the_folder_to_older_workers() {
     member.store(&data).expect("stored at the next start");
     assert_eq!(version(), Some(2));
 }
+
+#[test]
+fn loop_devices_use_direct_io_where_the_disk_allows_it_and_keep_their_sector_size() {
+    let words = |program: &str, words: &[&str], path: &Path| {
+        let args: Vec<_> = words.iter().map(AsRef::as_ref).chain([path.as_os_str()]).collect();
+        run(program, &args).expect("it succeeds").split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+    for (sector_size, expected) in [("512", "1 512"), ("4096", "0 512")] {
+        // The disk is a loop device too, so that the test can choose its sector size.
+        let directory = tempfile::tempdir().expect("a directory");
+        let (disk, mounted) = (directory.path().join("disk"), directory.path().join("mounted"));
+        File::create(&disk).and_then(|file| file.set_len(32 * MIB)).expect("created");
+        fs::create_dir(&mounted).expect("created");
+        words("mkfs.ext4", &["-q", "-b4096"], &disk);
+        let disk = device::Device::attach(&disk).expect("attached");
+        words("losetup", &["--sector-size", sector_size], disk.path());
+        disk.mount(&mounted, "ext4", "nodiscard").expect("mounted");
+        let image = mounted.join("image");
+        let device = File::create(&image).and_then(|file| file.set_len(MIB));
+        let device = device.and_then(|()| device::Device::attach(&image));
+        let shown = device.map(|it| words("losetup", &["-n", "-O", "DIO,LOG-SEC"], it.path()));
+        umount2(&mounted, MntFlags::MNT_DETACH).expect("unmounted");
+        assert_eq!(shown.expect("attached"), expected, "sectors of {sector_size} bytes");
+    }
+}
