@@ -28,6 +28,7 @@ pub mod sized;
 pub mod snapshots;
 mod subpath;
 pub mod subvolumes;
+mod unwind;
 pub mod work;
 
 use std::fs;

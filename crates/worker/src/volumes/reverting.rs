@@ -18,6 +18,7 @@ use super::claims::Claim;
 use super::file_systems::{FileSystems, Form, Kind};
 use super::sending::{named, open};
 use super::subvolumes::{Shelf, Subvolumes};
+use super::unwind::catch_panic;
 
 /// Does not end.
 pub(super) async fn run(volumes: &Arc<Volumes>) {
@@ -42,7 +43,9 @@ pub(super) async fn run(volumes: &Arc<Volumes>) {
                 continue;
             }
             let restore = async move {
-                let error = restore(&volumes, &item, &from).await.err().unwrap_or_default();
+                let outcome =
+                    catch_panic(restore(&volumes, &item, &from)).await.unwrap_or_else(Err);
+                let error = outcome.err().unwrap_or_default();
                 match error.as_str() {
                     "" => tracing::info!("earlier data of a volume was restored"),
                     error => tracing::warn!(error, "earlier data of a volume was not restored"),

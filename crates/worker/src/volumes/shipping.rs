@@ -35,6 +35,7 @@ use self::standing::Standing;
 use super::Volumes;
 use super::copies::is_news;
 use super::rounds::{Dialer, Differences, Peer, named};
+use super::unwind::{catch_panic, restart_on_panic};
 
 /// Rounds under way at once. Whole copies leave one of the places to differences, which keep other copies current.
 const ROUNDS_MAX: usize = 4;
@@ -176,7 +177,11 @@ impl Shipper {
         });
         let (shipper, own) = (self.clone(), shipment.clone());
         running.spawn(async move {
-            let both = async { tokio::join!(shipper.keep_asking(&own), shipper.watch_disk(&own)) };
+            // They restart separately, so that a fault in the disk check does not let the lease expire.
+            let report = |error| lock(&own.standing).crash(error);
+            let asking = restart_on_panic(|| shipper.keep_asking(&own), report);
+            let watching = restart_on_panic(|| shipper.watch_disk(&own), report);
+            let both = async { tokio::join!(asking, watching) };
             own.ended.run_until_cancelled(both).await;
         });
         shipment
@@ -219,7 +224,11 @@ impl Shipper {
         group.iter().for_each(|member| lock(&member.schedule).due = None);
         let shipper = self.clone();
         running.spawn(async move {
-            let outcome = shipper.ship(&group, is_complete, false).await;
+            let outcome = catch_panic(shipper.ship(&group, is_complete, false)).await;
+            let outcome = outcome.unwrap_or_else(|error| {
+                group.iter().for_each(|member| lock(&member.standing).fail(error.clone(), false));
+                Err(io::Error::other(error))
+            });
             let period = group.iter().map(|member| member.period()).min().unwrap_or_default();
             for member in &group {
                 let mut schedule = lock(&member.schedule);

@@ -23,7 +23,8 @@ use super::holds::Holds;
 use super::lease::Leases;
 use super::snapshots::{self, Snapshots};
 use super::subvolumes::Subvolumes;
-use super::{age, reverting, sized};
+use super::unwind::catch_panic;
+use super::{age, reverting, rounds, sized};
 use crate::assignments::copy_from_pb;
 use crate::node::Node;
 
@@ -206,7 +207,7 @@ async fn copy(volumes: &Arc<Volumes>, carrier: &Arc<dyn Carrier>) {
                             true => None,
                             false => room.acquire().await.ok(),
                         };
-                        let carried = carrier.carry(&volumes, &item).await;
+                        let carried = catch_panic(carrier.carry(&volumes, &item)).await.unwrap_or_else(Err);
                         if is(Mutant::ImageRemovedEarly) && item.last && carried.is_ok() {
                             discard(&volumes, item.from.unwrap_or_default()).await;
                         }
@@ -271,7 +272,7 @@ async fn keep(volumes: &Volumes, part: pb::SizedPart) {
     let claim = volumes.claims.claim(volumes.node.data.part(&copy), 0);
     let file_systems = volumes.node.parts.file_systems.clone();
     let keep = move || sized::keep(&*file_systems, &claim, part.size_bytes);
-    if let Ok(Err(error)) = cluster_daemon::blocking(keep).await {
+    if let Err(error) = rounds::blocking(keep).await {
         tracing::warn!(%error, volume = copy.volume, "a volume does not get its room");
     }
 }
@@ -285,7 +286,7 @@ async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
         return false;
     }
     let file_systems = volumes.node.parts.file_systems.clone();
-    let removed = cluster_daemon::blocking(move || {
+    let removed = rounds::blocking(move || {
         file_systems.close(&folder)?;
         let removed = std::fs::remove_dir_all(&folder);
         let _ = std::fs::remove_dir_all(unfinished(&folder));
@@ -295,7 +296,7 @@ async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
         removed
     });
     match removed.await {
-        Ok(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             tracing::warn!(%error, volume = copy.volume, "a copy that was given up stays for now");
             return false;
         }

@@ -1,5 +1,6 @@
 //! Workers of several nodes in one thread, with the test in the place of the managers.
 
+mod panics;
 mod plain;
 mod real;
 
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ struct Net {
     bytes: AtomicU64,
     /// While true, connections that bring rounds stand still.
     jammed: watch::Sender<bool>,
+    /// While true, every attempt to connect panics.
+    panics: AtomicBool,
 }
 
 struct Caller(String, Arc<Net>);
@@ -49,6 +52,7 @@ struct Caller(String, Arc<Net>);
 #[async_trait]
 impl Dialer for Caller {
     async fn connect(&self, peer: &Peer) -> io::Result<Box<dyn Connection>> {
+        assert!(!self.1.panics.load(Ordering::Relaxed), "injected fault");
         let worker = lock(&self.1.workers).get(&peer.node_id).cloned();
         let (copies, stopped) = worker.ok_or(io::ErrorKind::ConnectionRefused)?;
         let ((caller, near), (far, served)) =
@@ -88,12 +92,22 @@ struct Worker {
 impl Worker {
     fn start(id: &str, root: &Path, net: &Arc<Net>, is_real: bool) -> Self {
         let data = DataDir::new(root.join(id));
-        fs::create_dir_all(data.parts()).expect("made");
         let (file_systems, differences): (Arc<dyn FileSystems>, Arc<dyn Differences>) =
             match is_real {
                 true => (Arc::new(sized::ImageFiles::new(data.clone())), Arc::new(SendStreams)),
                 false => (Arc::new(PlainFolders), Arc::new(WholeFolders)),
             };
+        Self::start_with(id, data, net, (file_systems, differences), is_real)
+    }
+
+    fn start_with(
+        id: &str,
+        data: DataDir,
+        net: &Arc<Net>,
+        (file_systems, differences): (Arc<dyn FileSystems>, Arc<dyn Differences>),
+        is_real: bool,
+    ) -> Self {
+        fs::create_dir_all(data.parts()).expect("made");
         let runtime = Arc::new(SimulatedRuntime::new(Script::default()));
         let node = Node {
             id: id.to_owned(),

@@ -19,6 +19,7 @@ use crate::volumes::claims::Claim;
 use crate::volumes::rounds::{AsOf, blocking, named};
 use crate::volumes::sized;
 use crate::volumes::subvolumes::Shelf;
+use crate::volumes::unwind::{catch_panic, restart_on_panic};
 
 /// How often a copy that gets no rounds is looked at, and how soon after a failure.
 const LOOK: Duration = Duration::from_secs(60);
@@ -27,8 +28,14 @@ const RETRY: Duration = Duration::from_secs(2);
 const TRIES: usize = 3;
 
 impl Holder {
-    /// Ends only when it has reported on a takeover.
+    /// Ends only when it has reported on a takeover. After a panic it starts again.
     pub(super) async fn keep(self: Arc<Self>, item: pb::HoldPart, held: Arc<Held>) {
+        // The home passes this on to the managers.
+        let report = |error| lock(&held.known).trouble = self.here(&io::Error::other(error));
+        restart_on_panic(|| self.keep_once(&item, &held), report).await;
+    }
+
+    async fn keep_once(&self, item: &pb::HoldPart, held: &Held) {
         let fetch = async {
             for image in &item.images {
                 if let Err(why) = images::fetch(&*self.volumes.node.parts.images, image).await {
@@ -37,8 +44,8 @@ impl Holder {
             }
         };
         match item.takeover {
-            0 => drop(tokio::join!(fetch, self.look_after(&item, &held), self.write_down(&held))),
-            _ => drop(tokio::join!(fetch, self.take_over(&item, &held))),
+            0 => drop(tokio::join!(fetch, self.look_after(item, held), self.write_down(held))),
+            _ => drop(tokio::join!(fetch, self.take_over(item, held))),
         }
     }
 
@@ -194,11 +201,16 @@ impl Holder {
     }
 
     async fn take_over(&self, item: &pb::HoldPart, held: &Held) {
-        let mut checked = self.check(item, held).await;
+        // The home may be down, so only this report can tell the managers of a panic.
+        let check = || async {
+            let checked = catch_panic(self.check(item, held)).await;
+            checked.unwrap_or_else(|error| Err(io::Error::other(error)))
+        };
+        let mut checked = check().await;
         for _ in 1..TRIES {
             if checked.is_err() {
                 sleep(RETRY).await;
-                checked = self.check(item, held).await;
+                checked = check().await;
             }
         }
         // The last word may have come just before the order.

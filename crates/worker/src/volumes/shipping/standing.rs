@@ -110,6 +110,11 @@ impl Standing {
         self.is_unknown &= self.questions.told().is_none();
     }
 
+    /// A loop of this copy panicked. That is reported at once, until the other worker next answers.
+    pub fn crash(&mut self, error: String) {
+        self.questions = Failures { in_a_row: FAILURES_TOLD, last: error };
+    }
+
     pub fn age_ms(&self) -> Option<u64> {
         Some(self.as_of?.age_ms_at(self.read_only_since.unwrap_or_else(Instant::now)))
     }
