@@ -21,7 +21,7 @@ const TOKEN_FILE_MAX: u64 = 4096;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Role of the machine [default: check for both]
+    /// Role of the machine [default: those that are installed, or both]
     #[arg(long)]
     role: Option<Role>,
 
@@ -74,7 +74,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error>
     let roles = match args.role {
         Some(Role::Manager) => vec![Checked::Manager],
         Some(Role::Worker) => vec![Checked::Worker],
-        None => vec![Checked::Manager, Checked::Worker],
+        None => installed_roles(&program_directories()),
     };
     let ca = args.token_file.as_deref().map(ca_of).transpose()?;
     let mut findings = Vec::new();
@@ -103,6 +103,22 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error>
     })
 }
 
+/// Where the daemons may be: in `PATH`, or beside this program.
+fn program_directories() -> Vec<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let own = std::env::current_exe().ok().and_then(|file| Some(file.parent()?.to_owned()));
+    std::env::split_paths(&path).chain(own).collect()
+}
+
+/// The roles whose daemons are installed. A machine without either may still become both.
+fn installed_roles(directories: &[PathBuf]) -> Vec<Checked> {
+    let all = [Checked::Manager, Checked::Worker];
+    let is_installed =
+        |role: &Checked| directories.iter().any(|path| path.join(role.program()).is_file());
+    let installed: Vec<Checked> = all.into_iter().filter(is_installed).collect();
+    if installed.is_empty() { all.into() } else { installed }
+}
+
 fn ca_of(path: &Path) -> Result<CaDigest, Error> {
     let unusable = || format!("cannot use the join token in {}", path.display());
     let text = std::fs::File::open(path)
@@ -116,7 +132,19 @@ fn ca_of(path: &Path) -> Result<CaDigest, Error> {
 mod tests {
     use std::net::TcpListener;
 
+    use super::{Checked, installed_roles};
     use crate::testing::{ca, clusterctl, context};
+
+    #[test]
+    fn only_installed_roles_are_checked_by_default() {
+        let directory = tempfile::tempdir().unwrap();
+        let roles = || installed_roles(&[directory.path().to_owned()]);
+        assert_eq!(roles(), [Checked::Manager, Checked::Worker]);
+        std::fs::write(directory.path().join("cluster-manager"), "").unwrap();
+        assert_eq!(roles(), [Checked::Manager]);
+        std::fs::write(directory.path().join("cluster-worker"), "").unwrap();
+        assert_eq!(roles(), [Checked::Manager, Checked::Worker]);
+    }
 
     #[test]
     fn a_port_that_is_taken_fails_with_its_fix_and_exit_code() {
