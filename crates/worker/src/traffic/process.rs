@@ -43,6 +43,8 @@ pub struct TrafficArgs {
 }
 
 pub fn run(args: &TrafficArgs) -> anyhow::Result<()> {
+    // Otherwise `ps`, `ss` and `clusterctl doctor` would call it `exe`.
+    nix::sys::prctl::set_name(c"cluster-traffic").context("setting the process name")?;
     telemetry::init(args.log_format, "info")?;
     memory::keep_private().context("keeping this process's memory out of core dumps")?;
     if let Err(error) = raise_open_files() {
