@@ -33,27 +33,37 @@ struct Architecture {
     numbers: BTreeMap<&'static str, u32>,
 }
 
+/// The `syscalls` crate calls this one `fstatat`; the kernel, libseccomp and the profile call it `newfstatat`.
+const AARCH64_RENAMED: [(&str, u32); 1] = [("newfstatat", 79)];
+/// The private calls of 32-bit ARM (`__ARM_NR_*` in the kernel's `asm/unistd.h`), which the `syscalls` crate lacks.
+const ARM_PRIVATE: [(&str, u32); 3] =
+    [("breakpoint", 0xf_0001), ("cacheflush", 0xf_0002), ("set_tls", 0xf_0005)];
+
 /// The modes in which a machine runs programs, its own first.
 fn architectures(processor: &'static str) -> Result<[Architecture; 2], UnknownProcessor> {
     macro_rules! architecture {
-        ($module:ident, $audit:literal, $name:literal) => {
+        ($module:ident, $audit:literal, $name:literal, $more:expr) => {
             Architecture {
                 audit: $audit,
                 name: $name,
                 numbers: $module::Sysno::iter()
                     .map(|call| (call.name(), call.id().unsigned_abs()))
+                    .filter(|(_, number)| {
+                        $more.iter().all(|(_, other): &(&str, u32)| other != number)
+                    })
+                    .chain($more)
                     .collect(),
             }
         };
     }
     match processor {
         "x86_64" => Ok([
-            architecture!(x86_64, 0xC000_003E, "SCMP_ARCH_X86_64"),
-            architecture!(x86, 0x4000_0003, "SCMP_ARCH_X86"),
+            architecture!(x86_64, 0xC000_003E, "SCMP_ARCH_X86_64", []),
+            architecture!(x86, 0x4000_0003, "SCMP_ARCH_X86", []),
         ]),
         "aarch64" => Ok([
-            architecture!(aarch64, 0xC000_00B7, "SCMP_ARCH_AARCH64"),
-            architecture!(arm, 0x4000_0028, "SCMP_ARCH_ARM"),
+            architecture!(aarch64, 0xC000_00B7, "SCMP_ARCH_AARCH64", AARCH64_RENAMED),
+            architecture!(arm, 0x4000_0028, "SCMP_ARCH_ARM", ARM_PRIVATE),
         ]),
         other => Err(UnknownProcessor(other)),
     }

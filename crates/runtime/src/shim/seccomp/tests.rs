@@ -73,6 +73,30 @@ fn each_processor_mode_has_its_own_numbers() {
     assert_eq!(run(&program, 0xC000_003E, 0x4000_0000, 0), ABSENT, "read of the x32 ABI");
 }
 
+/// The numbers are those of the kernel's headers, so a wrong name in the `syscalls` crate cannot hide here.
+#[test]
+fn arm_programs_may_call_stat_and_set_up_thread_local_storage() {
+    let Filter(program) = filter_for("aarch64", &capabilities()).unwrap();
+    assert_eq!(run(&program, 0xC000_00B7, 79, 0), ALLOW, "newfstatat");
+    for private in [0xf_0001, 0xf_0002, 0xf_0005] {
+        assert_eq!(run(&program, 0x4000_0028, private, 0), ALLOW, "{private:#x}");
+    }
+    for unknown in [900, 0xf_0000, 0xf_0003, 0xf_0006] {
+        assert_eq!(run(&program, 0x4000_0028, unknown, 0), ABSENT, "{unknown:#x}");
+    }
+}
+
+/// The filter skips a name that a table lacks, so a name that all tables lack is a mistake.
+#[test]
+fn every_name_of_the_profile_has_a_number_on_some_processor() {
+    let modes = ["x86_64", "aarch64"].map(|processor| architectures(processor).unwrap());
+    let has_number = |name: &&str| modes.iter().flatten().any(|it| it.numbers.contains_key(name));
+    let unknown: Vec<_> =
+        allowed(capabilities::ALL).into_iter().filter(|it| !has_number(it)).collect();
+    // One call of RISC-V, and PowerPC's name of `arm_sync_file_range`.
+    assert_eq!(unknown, ["riscv_hwprobe", "sync_file_range2"]);
+}
+
 /// A profile as Docker keeps it.
 #[derive(Deserialize)]
 struct Moby {
