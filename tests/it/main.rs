@@ -21,6 +21,7 @@ mod managers;
 mod manual;
 mod modes;
 mod names;
+mod panics;
 mod partitions;
 mod placement;
 mod readme;

@@ -333,12 +333,14 @@ fn take(name: &str) -> Flock<File> {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let panicking = std::thread::panicking();
-        if panicking && self.lab.is_some() {
+        let panics = self.lab.as_ref().map(Lab::panics).unwrap_or_default();
+        if (panicking || !panics.is_empty()) && self.lab.is_some() {
             eprintln!("{}", self.story());
         }
         let down = Lab::remove_in(install::lab_base(), &self.name);
         let left = Lab::leftovers_in(install::lab_base(), &self.name);
         if !panicking {
+            assert!(panics.is_empty(), "processes of the lab panicked: {panics:#?}");
             down.expect("the lab goes down");
             assert_eq!(
                 left.expect("leftovers are looked for"),

@@ -97,6 +97,7 @@ pub fn joined(rows: Vec<NodeView>) -> Vec<NodeView> {
         }
         worker.role = "worker, manager".to_owned();
         worker.manager_status = manager.manager_status;
+        worker.notices.extend(manager.notices);
     }
     left
 }

@@ -14,7 +14,7 @@ mod lock;
 pub mod memory;
 pub mod metrics;
 mod mutex;
-mod panics;
+pub mod panics;
 mod scope;
 pub mod settings;
 pub mod shutdown;

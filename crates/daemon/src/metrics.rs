@@ -21,7 +21,7 @@ pub use exposition::{Exposition, Labels};
 pub use histogram::Histogram;
 
 /// What a name ends with, before a counter's `_total`: a base unit, the things that are counted, or a state.
-const UNITS: [&str; 18] = [
+const UNITS: [&str; 19] = [
     "bytes",
     "seconds",
     "ratio",
@@ -30,6 +30,7 @@ const UNITS: [&str; 18] = [
     "entries",
     "failures",
     "nodes",
+    "panics",
     "requests",
     "retries",
     "tasks",

@@ -1,9 +1,16 @@
 //! Panics as log lines, each once: a supervised task's panic is reported by its scope, with the
-//! place that the hook noted; any other by the hook.
+//! place that the hook noted; any other by the hook. Every panic also goes into the node's panic record.
+
+mod record;
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
+
+pub use record::{
+    FILE_NAME, PATH_VARIABLE, Panic, child_environment, read, recent, record_in,
+    record_with_parent, record_with_parent_in_open_file, recorded,
+};
 
 thread_local! {
     static SUPERVISED: Cell<bool> = const { Cell::new(false) };

@@ -139,6 +139,18 @@ impl Lab {
         self.folder.log(node)
     }
 
+    /// The lines of all nodes' panic records (`cluster_daemon::panics`), each with its node's name.
+    pub fn panics(&self) -> Vec<String> {
+        let of_node = |name: &str| {
+            let record = std::fs::read_to_string(self.data_path(name).join("panics.log"));
+            let lines = record.unwrap_or_default();
+            lines.lines().map(|line| format!("{name}: {line}")).collect::<Vec<_>>()
+        };
+        // A lab that was removed has no nodes.
+        let nodes = self.load().map(|state| state.nodes).unwrap_or_default();
+        nodes.iter().flat_map(|node| of_node(&node.name)).collect()
+    }
+
     /// The data folder of `node`'s agent.
     pub fn data_path(&self, node: &str) -> PathBuf {
         self.folder.data(node)

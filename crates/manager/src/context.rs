@@ -66,6 +66,7 @@ impl Context {
         if let Some(why) = self.raft.snapshot_failure() {
             own.snapshot_failure = why;
         }
+        own.panic = cluster_daemon::panics::recent().map(|it| it.to_string()).unwrap_or_default();
         own
     }
 }

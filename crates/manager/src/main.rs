@@ -46,6 +46,7 @@ fn run(cli: Cli) -> ExitCode {
     if let Err(error) = telemetry::init(cli.log_format, "info,openraft=error") {
         return fail(&error.into());
     }
+    cluster_daemon::panics::record_in(&cli.data_dir, "manager");
     keep_memory_private();
     raise_descriptors();
     let runtimes = || -> std::io::Result<_> {

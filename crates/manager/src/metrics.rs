@@ -29,6 +29,8 @@ cluster_daemon::metrics! {
     REQUESTS: Counter "cluster_requests_total" ["rpc", "code"];
     /// Time left until this manager's certificate expires.
     CERTIFICATE_EXPIRES: Gauge "cluster_certificate_expires_seconds" [];
+    /// Panics in this manager's panic record, which outlives restarts.
+    PANICS: Counter "cluster_panics_total" [];
     /// Time since this manager wrote its last scheduled snapshot.
     SNAPSHOT_AGE: Gauge "cluster_snapshot_age_seconds" [];
 
@@ -83,6 +85,7 @@ pub async fn render(context: &Context) -> String {
     own.add(LEADER, &[], f64::from(leads));
     own.add(TERM, &[], leadership.term as f64);
     own.add(LOG_INDEX, &[], context.raft.view().applied_index as f64);
+    own.add(PANICS, &[], cluster_daemon::panics::recorded().len() as f64);
     let seconds = |ms: u64| ms as f64 / 1000.0;
     let left = context.identity.leaf().not_after as f64 - seconds(date_ms());
     own.add(CERTIFICATE_EXPIRES, &[], left.floor());

@@ -104,6 +104,8 @@ pub struct NodeDescription {
 impl NodeDescription {
     /// What a notice begins with that says why the node is not healthy.
     pub const TROUBLE: &str = "unhealthy: ";
+    /// Prefix of the notice that reports a recent panic of one of the node's processes.
+    pub const PANIC: &str = "panic in ";
 
     /// Why the node is not healthy.
     pub fn trouble(&self) -> Option<&str> {

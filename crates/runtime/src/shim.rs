@@ -180,6 +180,7 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|arg| arg == HOLD) {
         hold();
     }
+    cluster_daemon::panics::record_with_parent("shim");
     let run = Options::parse(std::env::args_os().skip(1)).and_then(|options| setup::run(&options));
     match run {
         Ok(()) => ExitCode::SUCCESS,

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::metrics::Exposition;
-use cluster_daemon::{blocking, chain, date_ms, lock};
+use cluster_daemon::{blocking, chain, date_ms, lock, panics};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -29,6 +29,11 @@ use machine::Totals;
 use mounts::Mounts;
 use usage::Round;
 pub use usage::{Io, NodeUsage, TaskUsage, Usage};
+
+cluster_daemon::metrics! {
+    /// Panics of the worker, its traffic and ingress processes and its shims, according to the node's panic record.
+    PANICS: Counter "cluster_worker_panics_total" [];
+}
 
 pub const PERIOD: Duration = Duration::from_secs(10);
 pub const WATCHED_PERIOD: Duration = Duration::from_secs(2);
@@ -146,6 +151,7 @@ impl Meter {
         let write = move || {
             let (mut text, root) = (Exposition::default(), Path::new("/"));
             containers::write(&mut text, &inner.node, containers.as_deref(), &Totals::read(root));
+            text.add(PANICS, &[], panics::recorded().len() as f64);
             if inner.node_metrics {
                 machine::write(&mut text, root);
                 inner.mounts.write(&mut text, &inner.node.data);

@@ -9,6 +9,7 @@ pub(crate) mod durable;
 pub mod health;
 pub mod host;
 pub mod key;
+pub mod panic_notice;
 mod parts;
 pub mod routed;
 pub mod simulated;

@@ -261,14 +261,7 @@ impl Run<'_> {
     fn judge(self, watched: Watched) -> Verdict {
         let mut objections = self.objections;
         objections.extend(watched.objections);
-        for node in &self.nodes {
-            let log = std::fs::read(self.lab.log_path(&node.name)).unwrap_or_default();
-            let log = String::from_utf8_lossy(&log);
-            let panics = log.lines().filter(|line| line.contains("panicked at"));
-            objections.extend(
-                panics.map(|line| Objection::new("panic", format!("{}: {line}", node.name))),
-            );
-        }
+        objections.extend(self.lab.panics().into_iter().map(|line| Objection::new("panic", line)));
         let daemons = self.nodes.iter().filter_map(|node| {
             let gauges = watched.gauges.nodes.get(&node.name)?;
             let growth = growth::growth(gauges);

@@ -72,6 +72,11 @@ impl NodeView {
             self.notices.iter().filter_map(|notice| notice.strip_prefix(NodeDescription::TROUBLE));
         told.next().filter(|_| !self.healthy)
     }
+
+    /// The notice of a panic that one of the node's processes had in the last 24 hours.
+    pub fn panic(&self) -> Option<&str> {
+        self.notices.iter().map(String::as_str).find(|it| it.starts_with(NodeDescription::PANIC))
+    }
 }
 
 impl From<pb::Node> for NodeView {

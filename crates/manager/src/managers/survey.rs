@@ -15,7 +15,7 @@ use crate::context::Context;
 /// How long the leader may take to respond.
 const LEADER_PATIENCE: Duration = Duration::from_secs(2);
 /// How long another manager's port may take to answer before the manager is taken as silent.
-const REACH_TIMEOUT: Duration = Duration::from_millis(300);
+pub const REACH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The best answer there is now.
 pub async fn survey(context: &Context, stale: bool) -> pb::ListManagersResponse {
@@ -25,7 +25,8 @@ pub async fn survey(context: &Context, stale: bool) -> pb::ListManagersResponse 
     by_trying(context).await
 }
 
-async fn from_leader(context: &Context) -> Option<pb::ListManagersResponse> {
+/// The survey of the leader, if one answers.
+pub async fn from_leader(context: &Context) -> Option<pb::ListManagersResponse> {
     if let Some(survey) = as_leader(context) {
         return Some(survey);
     }
@@ -96,6 +97,7 @@ pub fn as_leader(context: &Context) -> Option<pb::ListManagersResponse> {
                 snapshot_at_ms: doing.snapshot_at_ms,
                 snapshot_failure: doing.snapshot_failure,
                 busy: doing.busy_age_ms.is_some(),
+                panic: doing.panic,
             }
         })
         .collect();

@@ -201,6 +201,7 @@ fn spawn(program: &Path, args: Vec<OsString>, log: &Path) -> io::Result<tokio::p
         .args(args)
         .env_clear()
         .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+        .envs(cluster_daemon::panics::child_environment())
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

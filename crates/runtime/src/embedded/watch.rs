@@ -2,10 +2,12 @@
 //! shim any more.
 
 use std::os::fd::AsFd;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use cluster_daemon::date_ms;
+use futures::FutureExt as _;
 use nix::sys::wait::WaitStatus;
 use nix::unistd::Pid;
 
@@ -34,9 +36,17 @@ pub enum ContainerFate {
     Orphaned,
 }
 
-/// Starts the watcher of a container that lives.
+/// Starts the watcher of a container that lives. It is restarted after a panic, or the container's exit would never
+/// be reported.
 pub fn spawn(inner: &Arc<Inner>, entry: &Arc<Entry>) {
-    let task = tokio::spawn(watch(Arc::downgrade(inner), Arc::downgrade(entry)));
+    let (inner, watched) = (Arc::downgrade(inner), Arc::downgrade(entry));
+    let task = tokio::spawn(async move {
+        // The panic hook has logged the panic.
+        while AssertUnwindSafe(watch(inner.clone(), watched.clone())).catch_unwind().await.is_err()
+        {
+            tokio::time::sleep(LONGEST_PAUSE).await;
+        }
+    });
     entry.own(task.abort_handle());
 }
 

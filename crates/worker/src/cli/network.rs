@@ -18,9 +18,9 @@ use crate::contact::SessionState;
 use crate::ingress;
 use crate::node::data_dir::DataDir;
 use crate::node::host::Bridged;
-use crate::node::key;
 use crate::node::routed::{Own, Routed};
 use crate::node::{Network, Node, RESOLV_CONF};
+use crate::node::{key, panic_notice};
 use crate::traffic::{Settings, Traffic};
 
 /// What was made ready before anything runs.
@@ -192,7 +192,7 @@ impl Prepared {
                 if !goes_on {
                     return;
                 }
-                node.announced.notices.send_replace(self.notices());
+                node.announced.notices.send_replace(panic_notice::refreshed(self.notices()));
             }
         };
         let route = async {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use cluster_daemon::shutdown::Signals;
 use cluster_daemon::{
-    DataDirLock, Failure, OnError, Scope, build_info, memory, systemd, telemetry,
+    DataDirLock, Failure, OnError, Scope, build_info, memory, panics, systemd, telemetry,
 };
 use cluster_identity::net::Net;
 use cluster_identity::{Identity, KeyAndCsr, TlsIdentity};
@@ -31,7 +31,7 @@ use crate::managers::session::Removed;
 use crate::node::Parts;
 use crate::node::data_dir::DataDir;
 use crate::node::describe;
-use crate::node::disk;
+use crate::node::{disk, panic_notice};
 use crate::volumes::copies::Copies;
 use crate::volumes::rounds::MeshDialer;
 use crate::volumes::rounds::btrfs::SendStreams;
@@ -51,6 +51,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) fn worker(args: RunArgs) -> anyhow::Result<()> {
     telemetry::init(args.log_format, "info")?;
+    panics::record_in(&args.data_dir, "worker");
     memory::keep_private().context("keeping this worker's memory out of core dumps")?;
     if !nix::unistd::geteuid().is_root() {
         bail!("cluster-worker runs containers and must be started as root");
@@ -190,7 +191,7 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
         // What a user says of the machine comes first.
         describe::device_labels(&cdi_folders()).into_iter().chain(own.clone()).collect(),
         "embedded",
-        network.notices(),
+        panic_notice::refreshed(network.notices()),
     );
     description.capacity = capacity;
     description.generic = generic;
@@ -228,14 +229,15 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
     scope.spawn("last lines", OnError::Log, worker.logs.clone().run(node.clone(), dialer.clone()));
     let copies = Copies::new(volumes.clone(), Arc::new(SendStreams), dialer);
     let carrier = Arc::new(copies.carrier(carrier));
-    scope.spawn("copies", OnError::Log, copies.clone().run());
-    scope.spawn("volumes", OnError::Log, volumes::work::run(volumes.clone(), carrier));
-    scope.spawn("backups", OnError::Log, volumes::backup::run(volumes.clone()));
+    // Data and traffic depend on the loops with `OnError::Shutdown`. If one panics, the worker exits to be restarted.
+    scope.spawn("copies", OnError::Shutdown, copies.clone().run());
+    scope.spawn("volumes", OnError::Shutdown, volumes::work::run(volumes.clone(), carrier));
+    scope.spawn("backups", OnError::Shutdown, volumes::backup::run(volumes.clone()));
     scope.spawn_cooperative("forwarding", OnError::Log, |stop| {
         worker.forwarding.clone().run(args.listen_address(advertise), stop)
     });
     let receiving = volumes::receiving::run(volumes.clone(), copies, worker.logs.clone());
-    scope.spawn("data", OnError::Log, receiving);
+    scope.spawn("data", OnError::Shutdown, receiving);
     let room = keep_room(node.clone(), kept_images.clone(), args.image_disk_limit);
     scope.spawn("images", OnError::Log, room);
     scope.spawn("measure", OnError::Log, worker.meter.clone().run());
@@ -243,11 +245,12 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
         let node = node.clone();
         async move { disk::watch(node.data.root(), &node.health).await }
     });
-    scope.spawn("network", OnError::Log, network.look_after(node.clone(), session.clone()));
+    scope.spawn("network", OnError::Shutdown, network.look_after(node.clone(), session.clone()));
     if args.advertise.is_none() {
         let follow = address::follow(node.clone(), session.clone(), advertise);
         scope.spawn("address", OnError::Log, follow);
     }
+    scope.spawn("panics", OnError::Log, panic_notice::watch(node.announced.notices.clone()));
     serve_metrics(args, advertise, tls, &worker, scope);
     let devices = describe::follow_devices(node.announced.labels.clone(), cdi_folders(), own);
     scope.spawn("devices", OnError::Log, devices);

@@ -51,6 +51,7 @@ pub(super) struct StopArgs {
 
 pub(super) fn run(args: StopArgs) -> anyhow::Result<()> {
     telemetry::init(args.log_format, "info")?;
+    cluster_daemon::panics::record_in(&args.data_dir, "worker");
     let data = DataDir::new(std::path::absolute(&args.data_dir)?);
     if !data.containers().exists() {
         // Never a worker.

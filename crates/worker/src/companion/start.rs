@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use cluster_daemon::date_ms;
+use cluster_daemon::{date_ms, panics};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
@@ -152,6 +152,7 @@ fn start<K: Kind>(socket: &Path, launch: impl FnOnce(&mut Command)) -> anyhow::R
         // It must see neither the join token nor the service manager's socket.
         .env_clear()
         .envs(std::env::vars().filter(|(name, _)| KEPT.contains(&name.as_str())))
+        .envs(panics::child_environment())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log("/proc/self/fd/2").unwrap_or_else(|_| Stdio::inherit()));

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use async_trait::async_trait;
 use clap::Args;
 use cluster_daemon::telemetry::{self, LogFormat};
-use cluster_daemon::{lock, memory};
+use cluster_daemon::{lock, memory, panics};
 use cluster_ingress::{
     Backends, Connection, Deploy, DeployOutcome, Ingress, MemoryLimit, Options, Scheme,
 };
@@ -44,6 +44,7 @@ pub fn run(args: &IngressArgs) -> anyhow::Result<()> {
         serde_json::from_str(&args.settings).context("reading its settings")?;
     let sockets = confine::take_sockets(settings.listens).context("taking its sockets")?;
     telemetry::init(args.log_format, "info")?;
+    panics::record_with_parent_in_open_file("ingress");
     let mut builder = match mesh::threads() {
         1 => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),

@@ -214,7 +214,9 @@ mod tests {
     #[test]
     fn no_two_metrics_of_a_worker_have_one_name() {
         let companions = [cluster_network::metrics::ALL, crate::ingress::metrics::ALL].concat();
-        let all = [super::ALL, machine::metrics::ALL, mounts::ALL, &companions].concat();
+        let all =
+            [super::ALL, crate::measure::ALL, machine::metrics::ALL, mounts::ALL, &companions]
+                .concat();
         assert_eq!(BTreeSet::from_iter(all.iter().map(|metric| metric.name)).len(), all.len());
     }
 }

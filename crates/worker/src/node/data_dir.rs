@@ -8,6 +8,7 @@
 //! | `member.json` | name, count of starts, known managers |
 //! | `wireguard.json` | private key for encrypted networks |
 //! | `assignments` | what this node is to run |
+//! | `panics.log` | one line for each panic of the worker, its companions and its shims |
 //! | `contact` | the last contact with a manager |
 //! | `endpoints` | what the balancers last followed |
 //! | `ingress.json` | routes, and their certificates with keys |

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use clap::Args;
 use cluster_daemon::metrics::Registry;
 use cluster_daemon::telemetry::{self, LogFormat};
-use cluster_daemon::{chain, lock, memory};
+use cluster_daemon::{Backoff, Scope, chain, lock, memory, panics};
 use cluster_identity::{Identity, TlsIdentity};
 use cluster_network::Containers;
 use cluster_network::mesh::{self, IdentityTls, Mesh, MeshConfig};
@@ -22,7 +22,6 @@ use cluster_network::router::Door;
 use futures::future::BoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio_util::sync::CancellationToken;
 
 use super::messages::{Reply, Request, Settings, TrafficKind, Wanted};
 use crate::companion::Kind as _;
@@ -46,6 +45,7 @@ pub fn run(args: &TrafficArgs) -> anyhow::Result<()> {
     // Otherwise `ps`, `ss` and `clusterctl doctor` would call it `exe`.
     nix::sys::prctl::set_name(c"cluster-traffic").context("setting the process name")?;
     telemetry::init(args.log_format, "info")?;
+    panics::record_with_parent("traffic");
     memory::keep_private().context("keeping this process's memory out of core dumps")?;
     if let Err(error) = raise_open_files() {
         tracing::warn!(%error, "the limit of open files could not be raised");
@@ -79,7 +79,10 @@ struct TrafficService {
     mesh: Mesh,
     metrics: Registry,
     resolver: Option<Resolver>,
-    stop_resolver: CancellationToken,
+    /// Cancelled when a successor answers the queries.
+    resolver_scope: Scope,
+    /// Owns the task that reloads the node's certificate.
+    _scope: Scope,
     removed: Mutex<HashSet<String>>,
 }
 
@@ -101,7 +104,9 @@ impl Service<TrafficKind> for TrafficService {
         config.worker.clone_from(&settings.worker);
         config.names_senders = settings.names_senders;
         config.ingress.clone_from(&settings.ingress);
-        let stop_resolver = CancellationToken::new();
+        let scope = Scope::root("traffic");
+        let resolver_scope = scope.child("resolver");
+        let backoff = || Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         let mut resolver = None;
         if let Some(router) = &settings.router {
             let door = Door::open(router)?.context("the router of this node is gone")?;
@@ -111,15 +116,22 @@ impl Service<TrafficKind> for TrafficService {
                 .spawn(async move { Resolver::open(&within, outside, shares).await })
                 .await?
                 .context("opening the resolver of tasks")?;
-            let (serving, stop) = (opened.clone(), stop_resolver.clone());
-            names.spawn(async move { stop.run_until_cancelled(serving.serve()).await });
+            let (serving, _on_resolver_thread) = (opened.clone(), names.enter());
+            resolver_scope.spawn_restarting("resolver", backoff(), move || {
+                let serving = serving.clone();
+                async move { serving.serve().await }
+            });
             resolver = Some(opened);
             config.containers = Containers::new(settings.bridge, door);
         }
         let mesh = Mesh::start_beside(config, Arc::new(IdentityTls::new(&tls)), lent).await;
         let mesh = mesh.context("field `--mesh-port`: another process may be using it")?;
-        tokio::spawn(renew(tls.clone(), settings.identity.clone()));
-        Ok(Self { tls, mesh, metrics, resolver, stop_resolver, removed: Mutex::default() })
+        let (renewed, folder) = (tls.clone(), settings.identity.clone());
+        scope.spawn_restarting("identity", backoff(), move || {
+            renew(renewed.clone(), folder.clone())
+        });
+        let removed = Mutex::default();
+        Ok(Self { tls, mesh, metrics, resolver, resolver_scope, _scope: scope, removed })
     }
 
     async fn handle(&self, request: Request, wanted: &Mutex<Wanted>) -> Reply {
@@ -165,7 +177,7 @@ impl Service<TrafficKind> for TrafficService {
     }
 
     fn retire(&self) -> BoxFuture<'static, ()> {
-        self.stop_resolver.cancel();
+        self.resolver_scope.cancel();
         let mesh = self.mesh.clone();
         Box::pin(async move { mesh.leave().await })
     }

@@ -41,7 +41,15 @@ pub async fn run(volumes: Arc<Volumes>, copies: Arc<Copies>, logs: Arc<Logs>) ->
     let listener = UnixListener::bind(&socket)?;
     fs::set_permissions(&socket, fs::Permissions::from_mode(0o600))?;
     loop {
-        let (stream, _) = listener.accept().await?;
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            // For example, the process is out of file descriptors for a moment.
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection for volume data");
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                continue;
+            }
+        };
         let (copies, logs) = (copies.clone(), logs.clone());
         tokio::spawn(async move {
             let served = match Opened::read(stream).await {

@@ -56,9 +56,11 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     // Programs that choose fields get what they always got.
     let rows = if args.choice.format.is_some() { rows } else { joined(rows) };
     for row in rows {
-        let state = match row.trouble().unwrap_or(&row.message) {
-            "" => row.state.clone(),
-            why => format!("{} ({why})", row.state),
+        let remarks = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default()];
+        let remarks: Vec<&str> = remarks.into_iter().filter(|it| !it.is_empty()).collect();
+        let state = match remarks.is_empty() {
+            true => row.state.clone(),
+            false => format!("{} ({})", row.state, remarks.join("; ")),
         };
         let fields = [
             ("Hostname", row.name.clone()),

@@ -1,6 +1,10 @@
 //! Nodes: workers, and managers shown as nodes.
 
-use cluster_model::{Availability, Command, DrainPolicy, Manager, NodeId, NodeSpec, Reply, State};
+use std::collections::BTreeMap;
+
+use cluster_model::{
+    Availability, Command, DrainPolicy, Manager, NodeDescription, NodeId, NodeSpec, Reply, State,
+};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::explain;
@@ -78,7 +82,7 @@ async fn managers_as_nodes(
         cluster.managers.iter().filter(|(id, manager)| wanted(**id, manager)).collect();
     let looks =
         managers.iter().map(|(id, manager)| survey::reaches(context, **id, &manager.address));
-    let reached = futures::future::join_all(looks).await;
+    let (reached, panics) = tokio::join!(futures::future::join_all(looks), manager_panics(context));
     let node = |(id, manager): (&NodeId, &Manager), up: bool| {
         let status = match (leader == Some(*id), up) {
             (true, _) => "leader",
@@ -95,12 +99,25 @@ async fn managers_as_nodes(
             manager_status: status.to_owned(),
             description: Some(types::NodeDescription {
                 address: manager.address.clone(),
+                notices: Vec::from_iter(panics.get(&id.to_string()).cloned()),
                 ..Default::default()
             }),
             ..Default::default()
         }
     };
     managers.into_iter().zip(reached).map(|(entry, up)| node(entry, up)).collect()
+}
+
+/// A notice for each manager that has panicked recently, by its id. Only the leader knows of all managers, and a
+/// listing must not wait long for one that is gone.
+async fn manager_panics(context: &Context) -> BTreeMap<String, String> {
+    let survey = tokio::time::timeout(survey::REACH_TIMEOUT, survey::from_leader(context)).await;
+    let managers = survey.ok().flatten().map(|survey| survey.managers).unwrap_or_default();
+    let own = (context.node_id.to_string(), context.own_wellbeing().panic);
+    let all = managers.into_iter().map(|manager| (manager.id, manager.panic)).chain([own]);
+    all.filter(|(_, panic)| !panic.is_empty())
+        .map(|(id, panic)| (id, format!("{}{panic}", NodeDescription::PANIC)))
+        .collect()
 }
 
 pub async fn update_node(

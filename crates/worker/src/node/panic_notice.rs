@@ -1,0 +1,30 @@
+//! Reports recent panics of the node's processes to the managers, as a notice that `node ls` shows.
+//!
+//! A panic does not make the node unhealthy: the same bug usually hits every node, and then no task could start.
+
+use std::time::Duration;
+
+use cluster_daemon::panics;
+use cluster_model::NodeDescription;
+use tokio::sync::watch;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns the notices with an up-to-date panic notice. It comes first, because managers keep only the first few.
+pub fn refreshed(mut notices: Vec<String>) -> Vec<String> {
+    notices.retain(|notice| !notice.starts_with(NodeDescription::PANIC));
+    notices.splice(..0, panics::recent().map(|panic| format!("{}{panic}", NodeDescription::PANIC)));
+    notices
+}
+
+/// Polls the panic record, which other processes write too. Never returns.
+pub async fn watch(notices: watch::Sender<Vec<String>>) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        notices.send_if_modified(|current| {
+            let previous = std::mem::take(current);
+            *current = refreshed(previous.clone());
+            previous != *current
+        });
+    }
+}
