@@ -53,6 +53,11 @@ fn a_cluster_of_0_2_0_is_upgraded_under_load() {
     is_upgraded("0.2.0", &Lacks { options: false, traffic: false });
 }
 
+#[test]
+fn a_cluster_of_0_3_0_is_upgraded_under_load() {
+    is_upgraded("0.3.0", &Lacks { options: false, traffic: false });
+}
+
 /// A service whose replicas have data must come up whichever programs are new by now.
 fn begins_with_volume(cluster: &Cluster, name: &str) -> BTreeSet<String> {
     let mount = format!("type=volume,source={name},target=/data");

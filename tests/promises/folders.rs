@@ -2,15 +2,54 @@
 
 use std::fs;
 
+use cluster_identity::now_unix;
 use cluster_lab::Place;
 use cluster_tests::cluster::SOON;
 use cluster_tests::{Cluster, install, released, until};
 use serde_json::Value;
 
-use crate::kept::{LAB, MANAGER, NEWER, Release, WORKER, standing, volume_folders};
+use crate::kept::{
+    LAB, LEDGER, MANAGER, NEWER, Release, SECOND_WORKER, WORKER, standing, volume_folders,
+};
 
 /// They follow the log, which goes on with each start, and what runs.
 const MOVES: [&str; 6] = ["index", "matched", "running", "state_hash", "term", "used_bytes"];
+
+/// Fields that change with the date or while the lab runs, by command. In a list, a segment selects the object with
+/// that name, and `*` all objects.
+const VOLATILE: &[(&str, &[&str])] = &[
+    // Each 1 January, `nightly` launches a job, which is one more service with one more task.
+    ("service inspect nightly", &["next_launch_ms", "last_launch_ms"]),
+    ("service ls", &["nightly/next_launch_ms", "nightly/last_launch_ms"]),
+    ("cluster info", &["services", "tasks"]),
+    ("node ls", &["worker-1/tasks", "worker-2/tasks"]),
+    ("node inspect worker-1", &["tasks"]),
+    // The leader renews internal certificates, backs up the state, and opens and closes alerts.
+    ("cluster info", &["data/state_backup_at_ms"]),
+    ("alert ls", &["troubles", "targets/ops/waiting", "targets/ops/lost"]),
+    ("alert ls", &["targets/ops/failure", "targets/ops/failing_since_ms"]),
+    ("route ls", &["*/certificate/not_before_ms", "*/certificate/not_after_ms"]),
+    // Workers report these, and the comparison is made before they start.
+    ("log-target ls", &["lines/nodes"]),
+    ("volume inspect ledger", &["parts/1/second_copy/age_ms", "parts/1/size_bytes"]),
+    ("volume ls", &["ledger/parts/1/second_copy/age_ms", "ledger/parts/1/size_bytes"]),
+];
+
+const YEAR_S: i64 = 366 * 24 * 3600;
+
+fn remove_field(value: &mut Value, path: &str) {
+    match (value, path.split_once('/')) {
+        (Value::Object(fields), None) => drop(fields.remove(path)),
+        (Value::Object(fields), Some((name, rest))) => {
+            fields.get_mut(name).into_iter().for_each(|field| remove_field(field, rest));
+        }
+        (Value::Array(all), Some((name, rest))) => {
+            let selected = all.iter_mut().filter(|object| name == "*" || object["name"] == name);
+            selected.for_each(|object| remove_field(object, rest));
+        }
+        _ => {}
+    }
+}
 
 /// What of `kept` is not the same in `now`, which may have more fields, and more objects in a list.
 fn lost(path: &str, kept: &Value, now: &Value) -> Vec<String> {
@@ -72,6 +111,25 @@ of_each_release! {
     of_0_1_0 = "0.1.0";
     of_0_2_0 = "0.2.0";
     of_0_3_0_dev_1 = "0.3.0-dev.1";
+    of_0_3_0 = "0.3.0";
+}
+
+/// Fails today for a recorded value that would otherwise break the tests above on some later date.
+#[test]
+#[cfg_attr(not(target_arch = "x86_64"), ignore = "the kept containers hold x86-64 programs")]
+fn latest_release_data_loads_in_2045() {
+    /// 2045-06-01, the year before the recorded CAs expire.
+    const DATE_S: i64 = 2_379_888_000;
+    let (version, _) = released::ALL[released::ALL.len() - 1];
+    let release = Release::named(version);
+    let cluster = release.unpack_at(false, DATE_S - now_unix().cast_signed());
+    cluster.lab().start(MANAGER).expect("the manager's node starts");
+    until("the missed launch is made up", SOON, || {
+        let nightly = ask_manager(&cluster, "service inspect nightly")?;
+        let launched = nightly["last_launch_ms"].as_i64() > Some((DATE_S - YEAR_S) * 1000);
+        if launched { Ok(()) } else { Err(nightly.to_string()) }
+    });
+    everything_is_there(&cluster, &release, "");
 }
 
 fn holds_the_state(release: &Release) {
@@ -115,19 +173,37 @@ fn goes_on_with_its_key(release: &Release) {
 
 /// Whatever the release's own `clusterctl` showed with these commands is as it was.
 fn everything_is_there(cluster: &Cluster, release: &Release, commands: &str) {
-    until("the manager answers", SOON, || {
-        let ran = cluster.ctl(&["cluster", "info"]);
-        if ran.code == 0 { Ok(()) } else { Err(format!("{ran:?}\n{}", cluster.story())) }
-    });
+    until("the manager answers", SOON, || ask_manager(cluster, "cluster info"));
     let mut all = Vec::new();
     for (line, kept) in release.said().answers.iter().filter(|(line, _)| line.starts_with(commands))
     {
-        let now = cluster.json(&line.split(' ').collect::<Vec<_>>());
-        all.extend(lost(line, &with_todays_version(line, kept), &now));
+        let now = ask_manager(cluster, line).unwrap_or_else(|error| panic!("{line}: {error}"));
+        let mut kept = with_todays_version(line, kept);
+        let volatile = VOLATILE.iter().filter(|(command, _)| command == line);
+        volatile.flat_map(|(_, paths)| *paths).for_each(|path| remove_field(&mut kept, path));
+        all.extend(lost(line, &kept, &now));
     }
-    // 0.1.0 called the schedule's creation its last launch. It has had none.
-    all.retain(|line| !line.contains("last_launch_ms") || !line.ends_with("became null"));
     assert!(all.is_empty(), "not as it was:\n{}", all.join("\n"));
+    until("the next launch is on the next 1 January", SOON, || {
+        let nightly = ask_manager(cluster, "service inspect nightly")?;
+        let next_s = nightly["next_launch_ms"].as_i64().unwrap_or_default() / 1000;
+        let date = |args: &[&str]| {
+            let argv = [&["date", "--utc"], args].concat();
+            let output = cluster.lab().exec_output(MANAGER, &argv).expect("date runs");
+            String::from_utf8_lossy(&output.stdout).trim().to_owned()
+        };
+        let now_s: i64 = date(&["+%s"]).parse().expect("the manager's date");
+        let day = date(&[&format!("--date=@{next_s}"), "+%m-%d %T"]);
+        let is_next = day == "01-01 04:05:00" && (now_s..=now_s + YEAR_S).contains(&next_s);
+        if is_next { Ok(()) } else { Err(format!("{next_s} at {now_s}")) }
+    });
+}
+
+/// Runs `clusterctl` on the manager's node, so that both see the same date.
+fn ask_manager(cluster: &Cluster, command: &str) -> Result<Value, String> {
+    let words: Vec<&str> = command.split(' ').chain(["--output", "json"]).collect();
+    let ran = cluster.ctl_from(Place::Node(MANAGER), &words);
+    serde_json::from_str(&ran.stdout).map_err(|_| format!("{ran:?}\n{}", cluster.story()))
 }
 
 /// A manager reports the version of the program that runs, not of the one that wrote its folder.
@@ -149,6 +225,7 @@ fn with_todays_version(command: &str, kept: &Value) -> Value {
 fn works_on(cluster: &Cluster, release: &Release) {
     let said = release.said().answers;
     let before = said["service ps web"].to_string();
+    let has_service = |name: &str| said.contains_key(&format!("service ps {name}"));
     until("new tasks run", SOON, || {
         let running = cluster.running("web");
         let new = running.iter().filter(|task| !before.contains(&task.id)).count();
@@ -159,8 +236,8 @@ fn works_on(cluster: &Cluster, release: &Release) {
         let kept = all
             .iter()
             .filter(|process| process.argv.first().is_some_and(|name| name == "/nothing"));
-        // Two of `web`, one of `everywhere`, one of `newer` where there is one.
-        let count = 3 + usize::from(said.contains_key(&format!("service ps {NEWER}")));
+        // Two of `web`, one of `everywhere`, and one of each later service that the release has.
+        let count = 3 + [NEWER, LEDGER].into_iter().filter(|name| has_service(name)).count();
         if kept.count() == count { Ok(()) } else { Err(format!("{all:?}")) }
     });
     for folder in volume_folders(&cluster.lab().data_path(WORKER)) {
@@ -169,4 +246,26 @@ fn works_on(cluster: &Cluster, release: &Release) {
     }
     let logs = cluster.good(&["service", "logs", "job"]);
     assert_eq!(logs.matches("kept").count(), 2, "{logs}");
+    if has_service(LEDGER) {
+        protected_volume_is_whole(cluster);
+    }
+}
+
+/// The btrfs volume has its file, its second copy is updated again, and its backup can be read.
+fn protected_volume_is_whole(cluster: &Cluster) {
+    cluster.lab().start(SECOND_WORKER).expect("the second worker's node starts");
+    let copy = cluster.lab().folder().join("ledger.txt");
+    cluster.good(&["cp", &format!("{LEDGER}:/data/kept.txt"), &copy.display().to_string()]);
+    assert_eq!(fs::read_to_string(&copy).expect("the copied file"), "kept\n");
+    until("the second copy is current", 4 * SOON, || {
+        let volume = cluster.json(&["volume", "inspect", LEDGER]);
+        let copy = &volume["parts"][0]["second_copy"];
+        let is_current = copy["state"] == "current" && copy["node"] == SECOND_WORKER;
+        if is_current { Ok(()) } else { Err(volume.to_string()) }
+    });
+    // The weekly check may be due, and refuses a second one while it runs.
+    until("the backup passes a check", 4 * SOON, || {
+        let ran = cluster.ctl(&["volume", "verify", &format!("{LEDGER}/1")]);
+        if ran.code == 0 { Ok(()) } else { Err(format!("{ran:?}")) }
+    });
 }

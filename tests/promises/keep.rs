@@ -17,7 +17,10 @@ use cluster_tests::image::Image;
 use cluster_tests::{Cluster, install, released, until};
 use serde_json::Value;
 
-use crate::kept::{LAB, MANAGER, NEWER, Release, Said, WORKER, programs, standing, volume_folders};
+use crate::kept::{
+    LAB, LEDGER, MANAGER, NEWER, Release, SECOND_WORKER, Said, WORKER, programs, standing,
+    volume_folders,
+};
 use crate::lists::{LISTS, Lines, Source};
 
 /// The only program of the containers. It writes "kept" and waits for ever; with arguments it ends, with as
@@ -72,6 +75,11 @@ fn layer() -> Vec<u8> {
     layer.into_inner().expect("a layer")
 }
 
+fn has_command(programs: &Path, command: &str) -> bool {
+    let help = Command::new(programs.join("clusterctl")).args([command, "-h"]).output();
+    help.expect("clusterctl runs").status.success()
+}
+
 /// The release's own `clusterctl`.
 struct Ctl<'a> {
     cluster: &'a Cluster,
@@ -92,8 +100,7 @@ impl Ctl<'_> {
 
     /// The release has networks, secrets, configs and volumes as objects.
     fn has_objects(&self) -> bool {
-        let help = Command::new(self.programs.join("clusterctl")).args(["volume", "-h"]).output();
-        help.expect("clusterctl runs").status.success()
+        has_command(self.programs, "volume")
     }
 
     fn json(&self, line: &str) -> Value {
@@ -116,8 +123,10 @@ fn fill(ctl: &Ctl<'_>) {
     run(&format!("node update {WORKER} --label-add zone=a"));
     let container = "--stop-signal KILL --env WORD=old --mount type=volume,source=data,target=/data \
                      --container-label kind=test --hostname one --workdir / --user 0:0";
+    // Routes need port 80.
+    let port = if has_command(ctl.programs, "route") { 8080 } else { 80 };
     run(&format!(
-        "service create --detach --name web --replicas 2 --publish 80:80 --label tier=front {container} \
+        "service create --detach --name web --replicas 2 --publish {port}:80 --label tier=front {container} \
          --update-parallelism 0 --update-monitor 100ms --limit-memory 64M --reserve-memory 8M nothing:1"
     ));
     ctl.wait_for("web", "running", 2);
@@ -163,6 +172,51 @@ fn fill_newer(ctl: &Ctl<'_>) {
     ctl.wait_for(NEWER, "running", 1);
 }
 
+/// One of everything that came with 0.3.0. Nothing listens on the targets' port.
+fn fill_0_3_0(ctl: &Ctl<'_>) {
+    let folder = ctl.cluster.lab().folder();
+    let file = |name: &str, text: &str| {
+        fs::write(folder.join(name), text).expect("a file");
+        folder.join(name).display().to_string()
+    };
+    for user in ["anna", "revoked"] {
+        ctl.good(&format!("context create {user} {}/{user}.json", folder.display()));
+    }
+    ctl.good("context revoke revoked");
+    ctl.good("alert create ops --webhook http://127.0.0.1:9/hook --only stack=later");
+    ctl.good("log-target create lines loki+http://127.0.0.1:9 --stack later");
+    let queued = "services:
+  first: {image: 'nothing:1', deploy: {placement: {constraints: [node.labels.open==yes]}}}
+  second: {image: 'nothing:1', depends_on: {first: {condition: service_started}}}
+";
+    ctl.good(&format!("stack deploy --detach -c {} later", file("later.yml", queued)));
+
+    // The only directory to which the confined manager can write.
+    let backups = ctl.cluster.lab().data_path(MANAGER).join("backups");
+    ctl.good(&format!("cluster update --backup-to {}", backups.display()));
+    // If a worker came first, it would create the directory as root.
+    until("the state has a backup", SOON, || match &ctl.json("cluster info")["data"] {
+        data if data["state_backup_at_ms"].is_number() => Ok(()),
+        data => Err(data.to_string()),
+    });
+    ctl.good(&format!(
+        "service create --detach --name {LEDGER} --stop-signal KILL \
+         --route ledger.internal/api,port=80,strip --docker-api view \
+         --mount source={LEDGER},target=/data,size=128M,copies=2 nothing:1"
+    ));
+    ctl.wait_for(LEDGER, "running", 1);
+    // By now a volume or a constraint ties every task to the first worker.
+    ctl.good(&format!("node update {SECOND_WORKER} --availability active"));
+    ctl.good(&format!("service hook {LEDGER}"));
+    ctl.good(&format!("cp {} {LEDGER}:/data/kept.txt", file("kept.txt", "kept\n")));
+    ctl.good(&format!("volume backup {LEDGER}/1"));
+    until("the second copy is current", 4 * SOON, || {
+        let volume = ctl.json(&format!("volume inspect {LEDGER}"));
+        let is_current = volume["parts"][0]["second_copy"]["state"] == "current";
+        if is_current { Ok(()) } else { Err(volume.to_string()) }
+    });
+}
+
 fn answers(ctl: &Ctl<'_>) -> BTreeMap<String, Value> {
     let mut lines: Vec<String> =
         ["cluster info", "cluster ca info", "manager ls", "node ls", "service ls"]
@@ -175,6 +229,13 @@ fn answers(ctl: &Ctl<'_>) -> BTreeMap<String, Value> {
         let objects = ["config inspect motd", "secret ls", "network inspect own", "volume ls"];
         lines.extend(objects.map(str::to_owned));
     }
+    if has_command(ctl.programs, "route") {
+        services.push(LEDGER);
+        let objects =
+            ["route ls", "context users", "alert ls", "log-target ls", "stack inspect later"];
+        lines.extend(objects.map(str::to_owned));
+        lines.push(format!("volume inspect {LEDGER}"));
+    }
     for name in services {
         lines.extend(["inspect", "history", "ps"].map(|verb| format!("service {verb} {name}")));
     }
@@ -184,7 +245,7 @@ fn answers(ctl: &Ctl<'_>) -> BTreeMap<String, Value> {
 /// Packs a folder below `place`, the same each time for the same files.
 fn pack(place: &Path, folder: &str, archive: &Path) {
     let mut tar = Command::new("tar");
-    tar.args(["--sort=name", "--numeric-owner", "--xattrs", "--xattrs-include=*"])
+    tar.args(["--sort=name", "--sparse", "--numeric-owner", "--xattrs", "--xattrs-include=*"])
         .args(["--exclude=agent.log", "--use-compress-program=gzip -9n", "-cf"])
         .arg(archive);
     let status = tar.arg("-C").arg(place).arg(folder).status().expect("tar runs");
@@ -192,8 +253,9 @@ fn pack(place: &Path, folder: &str, archive: &Path) {
 }
 
 fn power_cut(cluster: &Cluster) {
-    for node in [WORKER, MANAGER] {
-        cluster.lab().kill(node).expect("the power goes");
+    let workers = cluster.workers().into_iter().map(|(name, _)| name);
+    for node in workers.chain([MANAGER.to_owned()]) {
+        cluster.lab().kill(&node).expect("the power goes");
     }
 }
 
@@ -204,7 +266,8 @@ fn keep_folders() {
     released::link(&programs(), &released::DAEMONS, &old);
     // The lab's own machinery is today's.
     released::link(&programs(), &["clusterctl"], &install::bin_dir());
-    let cluster = Cluster::bare(LAB, 1, 1, |options| {
+    let has_routes = has_command(&old, "route");
+    let cluster = Cluster::bare(LAB, 1, 1 + usize::from(has_routes), |options| {
         options.bin_dir = programs();
         options.helper = programs().join("clusterctl");
         // Whoever opens the folder looks at it before the worker counts as lost.
@@ -216,9 +279,15 @@ fn keep_folders() {
     cluster.lab().load_image(&image).expect("the image loads");
     fs::remove_file(&image).expect("the archive goes away");
     let ctl = Ctl { cluster: &cluster, programs: &old };
+    if has_routes {
+        ctl.good(&format!("node update {SECOND_WORKER} --availability pause"));
+    }
     fill(&ctl);
     if ctl.has_objects() {
         fill_newer(&ctl);
+    }
+    if has_routes {
+        fill_0_3_0(&ctl);
     }
     for volume in volume_folders(&folder.join(WORKER).join("data")) {
         fs::write(volume.join("kept.txt"), "kept\n").expect("a file in the volume");

@@ -1,8 +1,9 @@
-//! The folder of a lab that a release wrote: one manager, one worker, containers that ran when the power
+//! The folder of a lab that a release wrote: one manager, one or two workers, containers that ran when the power
 //! went, others that had ended. The manager's folder is there a second time, locked.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use cluster_identity::{Ca, Context, DEFAULT_VALIDITY, Identity, SecretPem, now_unix};
@@ -17,6 +18,10 @@ pub const MANAGER: &str = "manager-1";
 pub const WORKER: &str = "worker-1";
 /// A service with what 0.1.0 did not have.
 pub const NEWER: &str = "newer";
+/// From 0.3.0 on: a service with a route, and its volume with a second copy and a backup.
+pub const LEDGER: &str = "ledger";
+/// From 0.3.0 on: holds the second copy and runs no task.
+pub const SECOND_WORKER: &str = "worker-2";
 
 /// The folders of volume `data` in a worker's data folder: one, or since volumes are objects one for each slot.
 pub fn volume_folders(data: &Path) -> Vec<PathBuf> {
@@ -74,6 +79,11 @@ impl Release {
 
     /// Lays the lab's folder out for today's programs; its nodes are off.
     pub fn unpack(&self, locked: bool) -> Cluster {
+        self.unpack_at(locked, 0)
+    }
+
+    /// Like [`Release::unpack`], with the date of all nodes shifted.
+    pub fn unpack_at(&self, locked: bool, offset_s: i64) -> Cluster {
         let base = install::lab_base();
         Lab::remove_in(base, LAB).expect("what an earlier run left goes away");
         released::link(&programs(), &released::DAEMONS, &install::bin_dir());
@@ -84,30 +94,36 @@ impl Release {
             fs::remove_dir_all(manager.join("data")).expect("the open folder goes away");
             released::unpack(&self.file("locked.tar.gz"), &manager);
         }
+        shift_clocks(&base.join(LAB).join("lab.json"), offset_s);
         let cluster = Cluster::of_folder(LAB);
-        self.renew_certificates(&cluster, locked);
+        self.renew_certificates(&cluster, locked, now_unix().saturating_add_signed(offset_s));
         cluster
     }
 
     /// Certificates last for three months; what is kept shall open for as long as the CA does, 20 years. The
     /// manager's own one has always ended: it signs the next one itself.
-    fn renew_certificates(&self, cluster: &Cluster, locked: bool) {
+    fn renew_certificates(&self, cluster: &Cluster, locked: bool, now: u64) {
         let ca = self.ca();
         let lab = cluster.lab();
-        let ended = now_unix() - 2 * DEFAULT_VALIDITY.as_secs();
-        let data = lab.data_path(WORKER);
-        renewed(&ca, &Identity::load_any_age(&data).expect("the worker's identity"), now_unix())
-            .store(&data)
-            .expect("the worker's new identity");
+        let ended = now - 2 * DEFAULT_VALIDITY.as_secs();
+        let workers = [WORKER, SECOND_WORKER].map(|worker| lab.data_path(worker));
+        for data in workers.iter().filter(|data| data.exists()) {
+            renewed(&ca, &Identity::load_any_age(data).expect("the worker's identity"), now)
+                .store(data)
+                .expect("the worker's new identity");
+        }
         if !locked {
             let data = lab.data_path(MANAGER);
             renewed(&ca, &Identity::load_any_age(&data).expect("the manager's identity"), ended)
                 .store(&data)
                 .expect("the manager's new identity");
+            // From 0.3.0 on, the lab's manager is not root.
+            let owner = fs::metadata(&data).expect("the manager's folder");
+            chown(Identity::path(&data), Some(owner.uid()), Some(owner.gid())).expect("its owner");
         }
         for path in [lab.context_file(), lab.client_context_file()] {
             let context = Context::load(&path).expect("a context");
-            let admin = renewed(&ca, &context.identity().expect("its identity"), now_unix());
+            let admin = renewed(&ca, &context.identity().expect("its identity"), now);
             Context::new(&context.name, context.managers, &admin)
                 .and_then(|context| context.save(&path))
                 .expect("the new context");
@@ -121,6 +137,15 @@ impl Release {
         let key = SecretPem::new(cluster.ca_key.expose());
         Ca::from_pem(&cluster.ca_certificate, &key).expect("the CA")
     }
+}
+
+fn shift_clocks(lab_json: &Path, offset_s: i64) {
+    let text = fs::read(lab_json).expect("lab.json");
+    let mut lab: Value = serde_json::from_slice(&text).expect("JSON");
+    for node in lab["nodes"].as_array_mut().expect("the lab's nodes") {
+        node["clock_offset_ms"] = (offset_s * 1000).into();
+    }
+    fs::write(lab_json, lab.to_string()).expect("lab.json is written");
 }
 
 fn renewed(ca: &Ca, identity: &Identity, from: u64) -> Identity {

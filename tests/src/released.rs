@@ -12,12 +12,13 @@ use std::process::Command;
 use crate::install;
 
 /// The versions whose promises are kept, oldest first, and their commits. Only this table pairs the two: the
-/// programs of all three print "0.1.0" for `--version`.
-pub const ALL: [(&str, &str); 3] = [
+/// programs of the first three print "0.1.0" for `--version`.
+pub const ALL: [(&str, &str); 4] = [
     ("0.1.0", "40552f7"),
     ("0.2.0", "8f49519"),
     // A state of the main branch between 0.2.0 and 0.3.0.
     ("0.3.0-dev.1", "a5ac24b"),
+    ("0.3.0", "1178763"),
 ];
 
 /// What runs on nodes.

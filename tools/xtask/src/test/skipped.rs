@@ -12,6 +12,7 @@ const ACCEPTED: &[(&str, &str)] = &[
         "the programs of 0.1.0, 19 MB, are not in the repository",
     ),
     ("a_cluster_of_0_2_0_is_upgraded_under_load", "nor are those of 0.2.0"),
+    ("a_cluster_of_0_3_0_is_upgraded_under_load", "nor are those of 0.3.0"),
     ("a_clusterctl_of_0_2_0_changes_the_image_and_leaves_the_routes", "the same programs"),
     (
         "files_of_others_mean_what_they_mean_to_compose",
