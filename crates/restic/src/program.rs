@@ -86,7 +86,11 @@ impl Repository {
         &self,
         call: &Call<'_>,
     ) -> Result<(Running<'_>, ChildStdin, ChildStdout), Error> {
-        self.version.get_or_try_init(|| check_version(&self.program)).await?;
+        let check = || async {
+            let error = check_version(&self.program).await.err();
+            error.filter(|error| matches!(error, Error::TooOld { .. })).map(|it| it.to_string())
+        };
+        self.version_hint.get_or_init(check).await;
         let mut command = Command::new(&self.program);
         // `_open` stays open until restic has it.
         let _open = self.prepare(&mut command, call).map_err(Error::io("preparing for restic"))?;
@@ -162,7 +166,10 @@ impl Repository {
         if ended.status.success() && !ended.skipped_files {
             return Ok(());
         }
-        let said = if ended.said.is_empty() { ended.status.to_string() } else { ended.said };
+        let mut said = if ended.said.is_empty() { ended.status.to_string() } else { ended.said };
+        if let Some(Some(hint)) = self.version_hint.get() {
+            said = format!("{said}; {hint}");
+        }
         Err(Error::of(self.target.address(), said))
     }
 

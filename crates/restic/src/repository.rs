@@ -20,8 +20,8 @@ pub struct Repository {
     pub(crate) target: Target,
     pub(crate) password: String,
     pub(crate) program: PathBuf,
-    /// Set once the program's version was found recent enough.
-    pub(crate) version: OnceCell<Option<String>>,
+    /// Added to errors if restic is too old. It still runs, because it works with the repositories that it created.
+    pub(crate) version_hint: OnceCell<Option<String>>,
     pub(crate) folder: Option<PathBuf>,
     pub(crate) steps_back: bool,
     pub(crate) patience: Duration,
@@ -45,7 +45,7 @@ impl Repository {
             target,
             password,
             program,
-            version: OnceCell::new(),
+            version_hint: OnceCell::new(),
             folder: None,
             steps_back: false,
             patience: PATIENCE,
@@ -64,7 +64,7 @@ impl Repository {
 
     /// Instead of the `restic` in `PATH`.
     pub fn with_program(self, program: PathBuf) -> Self {
-        Self { program, version: OnceCell::new(), ..self }
+        Self { program, version_hint: OnceCell::new(), ..self }
     }
 
     /// How long restic may make no progress.

@@ -33,21 +33,25 @@ async fn a_missing_program_a_missing_repository_and_another_key_are_told_apart()
 }
 
 #[tokio::test]
-async fn an_old_restic_is_refused_before_it_touches_the_repository() {
+async fn an_old_restic_is_used_and_its_failures_name_the_version() {
     let folder = tempfile::tempdir().unwrap();
-    let (program, calls) = (folder.path().join("restic"), folder.path().join("calls"));
-    let script = format!(
-        "#!/bin/sh\necho \"$*\" >>{}\necho restic 0.12.1 compiled with go1.18.1 on linux/amd64\n",
-        calls.display()
-    );
+    let program = folder.path().join("restic");
+    let script = "#!/bin/sh
+case $* in
+version) echo restic 0.12.1 compiled with go1.18.1 on linux/amd64 ;;
+*snapshots*) echo '[]' ;;
+*) echo 'Fatal: unsupported repository version' >&2; exit 1 ;;
+esac
+";
     // A child process writes it: a descriptor of this process could leak into another test's fork and cause ETXTBSY.
     let mut write = std::process::Command::new("sh");
     write.args(["-c", r#"printf %s "$1" >"$0" && chmod 700 "$0""#]).arg(&program).arg(script);
     assert!(write.status().unwrap().success());
     let repository = at(folder.path().join("backups").to_str().unwrap(), "").with_program(program);
-    let error = repository.open().await.unwrap_err().to_string();
-    assert!(error.starts_with("restic 0.12.1 is too old: install 0.14 or later"), "{error}");
-    assert_eq!(fs::read_to_string(calls).unwrap(), "version\n");
+    assert!(repository.snapshots().await.unwrap().is_empty());
+    let error = repository.prune().await.unwrap_err().to_string();
+    let expected = "repository version; restic 0.12.1 is too old: install 0.14 or later";
+    assert!(error.contains(expected), "{error}");
 }
 
 #[tokio::test]

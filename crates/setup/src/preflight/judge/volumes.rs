@@ -69,7 +69,8 @@ pub(super) fn restic(facts: &Facts) -> Option<Verdict> {
             format!("install the package restic (on Red Hat from EPEL), or {download}"),
         ),
         Restic::TooOld(version) => {
-            (format!("version {version} is too old"), format!("install {download}"))
+            let seen = format!("version {version} is too old to open the backups of newer ones");
+            return bad(Level::Warn, seen, format!("install {download}"));
         }
         Restic::Fails(why) => (why.clone(), format!("install {download}")),
     };
