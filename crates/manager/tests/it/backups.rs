@@ -19,9 +19,9 @@ fn target(backup_to: &str, backup_credentials: Option<&str>) -> control::UpdateD
     }
 }
 
-/// Managers refuse targets in `/tmp`.
+/// Managers refuse targets in temporary directories, but do not follow links to them.
 fn backup_directory() -> std::io::Result<tempfile::TempDir> {
-    tempfile::tempdir_in("/dev/shm")
+    tempfile::tempdir_in("/proc/self/root/tmp")
 }
 
 async fn settings(cluster: &Cluster) -> control::GetDataSettingsResponse {

@@ -2,8 +2,9 @@
 
 use std::path::{Component, Path, PathBuf};
 
-/// `PrivateTmp=` replaces these with directories that are deleted when the service stops.
-const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
+/// `PrivateTmp=` replaces the first two with directories that are deleted when the service stops, and `RemoveIPC=`
+/// deletes the manager's files in the third.
+const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 
 /// The temporary directory that contains a backup target, if any. Symbolic links are not followed, because they may
 /// differ between machines.
@@ -58,6 +59,7 @@ mod tests {
             assert_eq!(temporary_directory(target), Some("/tmp"), "{target}");
         }
         assert_eq!(temporary_directory("/var/tmp/b"), Some("/var/tmp"));
+        assert_eq!(temporary_directory("/dev/shm/b"), Some("/dev/shm"));
         for target in ["", "/tmpfs", "/srv/tmp", "/tmp/../srv", "sftp:me@host:/tmp/b"] {
             assert_eq!(temporary_directory(target), None, "{target}");
         }

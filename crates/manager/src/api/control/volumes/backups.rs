@@ -64,8 +64,8 @@ pub async fn update_data_settings(
         let is_new = settings.backup_to != state.data_settings().backup_to;
         if let Some(directory) = temporary_directory(&settings.backup_to).filter(|_| is_new) {
             let message = format!(
-                "field `backup_to`: backups in {directory} would be lost, because the managers' service has a private \
-                 {directory} that systemd deletes when it stops; choose another directory"
+                "field `backup_to`: backups in {directory} would be lost, because systemd deletes a manager's files \
+                 there when it stops; choose another directory"
             );
             return Err(Failure::new(Code::InvalidField, message));
         }
