@@ -121,7 +121,7 @@ fn is_able(node: &Node) -> bool {
 }
 
 /// Whether the node can create a btrfs image now.
-fn takes_btrfs(node: &Node) -> bool {
+fn supports_btrfs(node: &Node) -> bool {
     is_able(node) && !node.description.lacks_btrfs()
 }
 
@@ -129,7 +129,9 @@ fn convert(plan: &mut Plan<'_>, at: &PartAt) {
     let Some((volume, part)) = find(&plan.state, at) else { return };
     let has_rested = part.trouble.iter().all(|it| plan.has_lasted(it.at_ms, CONVERT_AGAIN_MS));
     let is_free = part.is_settled() && part.backups.run.is_none() && has_rested;
-    if volume.is_to_convert(part) && is_free && plan.state.node(part.home).is_some_and(takes_btrfs)
+    if volume.is_to_convert(part)
+        && is_free
+        && plan.state.node(part.home).is_some_and(supports_btrfs)
     {
         let ticket = (plan.mint)();
         plan.change(at, PartChange::Convert { ticket });

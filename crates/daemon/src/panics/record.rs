@@ -44,7 +44,11 @@ impl Panic {
         }
         let (at_ms, rest) = line.split_once(' ')?;
         let (program, location) = rest.split_once(' ')?;
-        Some(Self { at_ms: at_ms.parse().ok()?, program: program.into(), location: location.into() })
+        Some(Self {
+            at_ms: at_ms.parse().ok()?,
+            program: program.into(),
+            location: location.into(),
+        })
     }
 
     fn append_to(&self, mut file: &File) -> io::Result<()> {
@@ -66,7 +70,8 @@ impl fmt::Display for Panic {
 /// created by the first panic. Call this after `telemetry::init`, which replaces the panic hook.
 pub fn record_in(data_dir: &Path, program: &'static str) {
     let default = || data_dir.join(FILE_NAME);
-    let path = path().unwrap_or_else(|| std::path::absolute(default()).unwrap_or_else(|_| default()));
+    let path =
+        path().unwrap_or_else(|| std::path::absolute(default()).unwrap_or_else(|_| default()));
     PATH.get_or_init(|| path);
     record_with_parent(program);
 }
@@ -154,7 +159,8 @@ mod tests {
         let line = "7 traffic src/a b.rs:1:2\n";
         assert_eq!(fs::read_to_string(&path).unwrap(), line);
         let long = "x".repeat(MAX_LINE_BYTES);
-        fs::write(&path, format!("no time\n8 ingress \x1b[2J\n9 ingress {long}\n{line}10")).unwrap();
+        fs::write(&path, format!("no time\n8 ingress \x1b[2J\n9 ingress {long}\n{line}10"))
+            .unwrap();
         assert_eq!(read(&path), [panic_at(7)]);
     }
 

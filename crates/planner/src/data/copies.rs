@@ -6,7 +6,7 @@ use cluster_model::volume::{Part, Volume};
 use cluster_model::{Availability, Node, NodeId, State};
 
 use super::group::Group;
-use super::{Plan, find, takes_btrfs};
+use super::{Plan, find, supports_btrfs};
 use crate::storm::zone;
 
 /// A node that is silent, or does not take the data, is replaced after so long.
@@ -75,7 +75,8 @@ fn choose(
     let own_zone = state.node(home).map(zone);
     let has_room = |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes);
     let others = state.nodes().filter(|node| node.id != home && !tried.contains(&node.id));
-    let mut nodes: Vec<&Node> = others.filter(|node| takes_btrfs(node) && has_room(node)).collect();
+    let mut nodes: Vec<&Node> =
+        others.filter(|node| supports_btrfs(node) && has_room(node)).collect();
     nodes.sort_by_cached_key(|node| {
         (Some(zone(node)) == own_zone, state.volume_bytes(node.id), node.id)
     });

@@ -8,7 +8,7 @@ use cluster_model::volume::restoring::{ASIDE_MS, Origin};
 use cluster_model::{Node, NodeId, State};
 
 use super::group::Group;
-use super::{Plan, able_node, find, is_able, takes_btrfs};
+use super::{Plan, able_node, find, is_able, supports_btrfs};
 
 /// After a try that failed. A database that has only just started refuses its dump, so this is short.
 const AGAIN_MS: u64 = 10_000;
@@ -82,7 +82,7 @@ pub fn node_for(state: &State, group: &Group, bytes: u64) -> Option<NodeId> {
     }
     let mut parts = group.parts.iter().filter_map(|at| find(state, at));
     let needs_btrfs = parts.any(|(volume, part)| volume.next_form(part) == Some(Form::Btrfs));
-    let suits = if needs_btrfs { takes_btrfs } else { is_able };
+    let suits = if needs_btrfs { supports_btrfs } else { is_able };
     let mut nodes: Vec<&Node> = state.nodes().filter(|it| suits(it) && has_room(it)).collect();
     nodes.sort_by_cached_key(|node| (homes.get(&node.id), node.id));
     nodes.into_iter().find(|node| group.fits(&unbound, node)).map(|node| node.id)

@@ -1,8 +1,8 @@
 //! How the ingress process gives up what it has as root's child, before it reads a byte of a stranger.
 //!
-//! It keeps its listening sockets, its log, the panic record and the socket of its worker. It sees one folder, and no network: its
-//! connections come from those sockets and from the traffic process. Much of this holds for the calling thread and
-//! those that it starts later, so there must be no other yet.
+//! It keeps its listening sockets, its log, the panic record and the socket of its worker. It sees one folder, and no
+//! network: its connections come from those sockets and from the traffic process. Much of this holds for the calling
+//! thread and those that it starts later, so there must be no other yet.
 
 use std::fs::{self, File};
 use std::io;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::volumes::rounds::{Listing, Reader, Writer};
+use crate::volumes::unwind::PANIC_ERROR;
 use crate::volumes::work::{self, Carrier};
 
 /// Panics in the disk check while the flag is set.
@@ -48,7 +49,7 @@ async fn replication_resumes_after_a_panic_on_the_home() {
     a.write(1, 1, "first");
     a.ship(&[ship]);
     b.hold(&[hold]);
-    a.trouble(12, "panic): injected fault").await;
+    a.trouble(12, PANIC_ERROR).await;
     net.panics.store(false, Ordering::Relaxed);
     // This needs both a round and a renewed lease.
     a.stands(12, State::Current).await;
@@ -78,7 +79,7 @@ async fn second_copy_reports_a_panic_and_recovers() {
     })
     .await;
     b.hold(&[pb::HoldPart { takeover: 7, ..hold }]);
-    assert!(b.ready().await.error.contains("injected fault"));
+    assert!(b.ready().await.error.contains(PANIC_ERROR));
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,8 +91,5 @@ async fn panic_in_a_move_is_reported_as_its_failure() {
     a.volumes.follow(pb::VolumeWork { send: vec![send], ..Default::default() });
     let copied =
         until(|| a.volumes.report().and_then(|mut it| it.copied.pop()).ok_or("no report")).await;
-    assert_eq!(
-        (copied.ticket, copied.error.as_str()),
-        (99, "internal error (panic): injected fault")
-    );
+    assert_eq!((copied.ticket, copied.error.as_str()), (99, PANIC_ERROR));
 }
