@@ -137,6 +137,9 @@ impl VmLab {
         }
         for machine in &lab.machines {
             lab.wait(&machine.name())?;
+            // `doctor` expects a name server. None listens there, so lookups fail at once.
+            let resolver = format!("echo nameserver {} >/etc/resolv.conf", machine::gateway());
+            lab.script(&machine.name(), &resolver)?;
             say(&format!(
                 "{} at {} lets us in after {:.0} s",
                 machine.name(),
@@ -223,6 +226,25 @@ impl VmLab {
             return Ok(());
         }
         qemu::start(&self.folder, &self.base, &self.state, machine)
+    }
+
+    /// Starts an orderly reboot; does not wait.
+    pub fn reboot(&self, name: &str) -> Result<()> {
+        // The delay lets ssh return, and the shared connection end, before the network goes down.
+        self.script(
+            name,
+            "systemd-run --quiet --on-active=2 --timer-property=AccuracySec=1 systemctl reboot",
+        )?;
+        ssh::disconnect(&self.folder, name);
+        Ok(())
+    }
+
+    /// What the machine has written to its serial console, in all boots.
+    pub fn console(&self, name: &str) -> Result<String> {
+        self.machine(name)?;
+        let path = self.folder.console(name);
+        let bytes = fs::read(&path).map_err(|source| Error::file("reading", path, source))?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Waits until the machine lets us in.

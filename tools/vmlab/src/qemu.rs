@@ -105,6 +105,11 @@ fn kernel_command_line(machine: &Machine, lab: u64) -> String {
     let (name, address, gateway) = (machine.name(), machine.address(), gateway());
     let words = [
         "root=/dev/vda rw console=ttyS0 loglevel=4 net.ifnames=0 mitigations=off".to_owned(),
+        // Emulation is slow at drawing systemd's progress, and at probing devices that are not used.
+        "systemd.show_status=error modprobe.blacklist=kvm_amd,ahci,psmouse,i2c_i801,lpc_ich"
+            .to_owned(),
+        // Errors also go to the console, where a power cut cannot lose them.
+        "systemd.journald.forward_to_console=1 systemd.journald.max_level_console=err".to_owned(),
         format!("ip={address}::{gateway}:255.255.255.0:{name}:eth0:off"),
         format!("systemd.hostname={name} systemd.machine_id={}", machine.machine_id(lab)),
     ];

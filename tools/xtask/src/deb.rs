@@ -39,6 +39,8 @@ pub const TOOLS: &[Tool] = &[
     Tool { program: "objdump", package: "binutils", purpose: "finding which C library they need" },
     Tool { program: "lintian", package: "lintian", purpose: "judging packages" },
 ];
+/// The tools that pack, without those that check.
+const PACKING: &[Tool] = TOOLS.split_at(2).0;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -52,9 +54,15 @@ pub struct Args {
     /// Debian 12 run a service with what they install: the tests do it.
     #[arg(long, value_name = "FOLDER", conflicts_with = "check")]
     programs: Option<PathBuf>,
+    /// Only pack, without xz and without checks, into this directory: for `vm-lab up --packages`.
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "check")]
+    quick: Option<PathBuf>,
 }
 
 pub fn run(args: &Args) -> Result<()> {
+    if let Some(directory) = &args.quick {
+        return quick(args.programs.as_deref(), args.revision, directory);
+    }
     let mut phases = Phases::new();
     phases.run("set-up", || setup::programs(&[TOOLS]))?;
     let metadata = cargo::metadata()?;
@@ -88,6 +96,19 @@ pub fn run(args: &Args) -> Result<()> {
     }
     println!("deb: {}", phases.summary());
     Ok(())
+}
+
+/// Packs these programs, or a release build, with gzip: emulated machines are slow at unpacking xz.
+pub fn quick(programs: Option<&Path>, revision: u32, directory: &Path) -> Result<()> {
+    setup::programs(&[PACKING])?;
+    let metadata = cargo::metadata()?;
+    let programs = match programs {
+        Some(programs) => programs.to_owned(),
+        None => build().map(|()| metadata.target_directory.join("release"))?,
+    };
+    let fresh = tempfile::tempdir().context("making a directory")?;
+    let version = format!("{}-{revision}", version(&metadata)?);
+    publish(&pack(&metadata, &programs, &version, &QUICK, fresh.path())?, directory).map(drop)
 }
 
 /// Puts them there in place of those of other versions.

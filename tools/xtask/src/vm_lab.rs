@@ -1,9 +1,10 @@
 //! `cargo xtask vm-lab`: a cluster on virtual machines of this computer, and a drill on it.
 //!
 //! The machines are `tools/vmlab`'s. Here is what makes a cluster of them, with the packages and
-//! the scripts that users of `deploy/vagrant` run as well, and the drill. Not part of the tests:
+//! the scripts that users of `deploy/vagrant` run as well, and the drill. Not part of `cargo xtask test`:
 //! without hardware virtualisation all of it takes minutes.
 
+mod client;
 mod drill;
 mod form;
 mod guest_tests;
@@ -19,8 +20,8 @@ use clap::builder::RangedU64ValueParser;
 use cluster_vmlab::{Accelerator, Kernel, Options, VmLab};
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::cargo;
 use crate::phases::Phases;
+use crate::{cargo, deb};
 
 /// Enough for a system, a daemon, some containers and restic.
 const MEMORY_MB: u32 = 1024;
@@ -35,10 +36,17 @@ pub struct Args {
 enum Command {
     /// Start the machines and make them a cluster; what is there already stays.
     Up(Up),
-    /// Run the drill on the lab that is up; ends at the first step that fails.
+    /// Run the drill on the lab that is up. It removes all services and volumes.
     Test(drill::Args),
     /// Run the tests that depend on the kernel inside one new machine.
     CargoTest(guest_tests::Args),
+    /// Do everything from nothing: build the packages, then `up`, `test` and `down`.
+    Run {
+        #[command(flatten)]
+        up: Up,
+        #[command(flatten)]
+        test: drill::Args,
+    },
     /// Show the machines.
     Status,
     /// Run a command on a machine, or get a shell there.
@@ -120,7 +128,10 @@ impl From<KernelChoice> for Kernel {
 pub fn run(args: &Args) -> Result<()> {
     let folder = cargo::metadata()?.target_directory.join("vm-lab");
     match &args.command {
-        Command::Up(args) => up(&folder, args),
+        Command::Up(args) => {
+            up(&folder, args, args.packages.as_deref()).map(|lab| say_how(&lab, args.plain))
+        }
+        Command::Run { up, test } => run_all(&folder, up, test),
         Command::Test(args) => drill::run(&folder, args),
         Command::CargoTest(args) => guest_tests::run(&folder, args),
         Command::Status => status(&folder),
@@ -143,14 +154,33 @@ pub fn run(args: &Args) -> Result<()> {
     }
 }
 
-fn up(folder: &Path, args: &Up) -> Result<()> {
+/// The machines are removed whatever the result is; the logs of a failure stay.
+fn run_all(folder: &Path, args: &Up, test: &drill::Args) -> Result<()> {
+    if args.plain {
+        bail!("the drill needs a cluster: leave out --plain");
+    }
+    if VmLab::open(folder).is_ok() {
+        bail!(
+            "a lab is up: use `cargo xtask vm-lab test`, or remove it with `cargo xtask vm-lab down`"
+        );
+    }
+    let built = folder.join("packages");
+    if args.packages.is_none() {
+        Phases::new().run("packages", || deb::quick(None, 1, &built))?;
+    }
+    up(folder, args, Some(args.packages.as_deref().unwrap_or(&built)))?;
+    let tested = drill::run(folder, test);
+    tested.and(down(folder, false))
+}
+
+fn up(folder: &Path, args: &Up, packages: Option<&Path>) -> Result<VmLab> {
     let mut phases = Phases::new();
     phases.run("set-up", qemu::ensure)?;
     let packages = if args.plain {
         None
     } else {
-        let packages = match &args.packages {
-            Some(packages) => packages.clone(),
+        let packages = match packages {
+            Some(packages) => packages.to_owned(),
             None => cargo::metadata()?.target_directory.join("debian"),
         };
         // Before minutes are spent on machines.
@@ -188,13 +218,15 @@ fn up(folder: &Path, args: &Up) -> Result<()> {
             }
             return Err(error);
         }
-        say_how(&lab);
     }
     eprintln!("{}", phases.summary());
-    Ok(())
+    Ok(lab)
 }
 
-fn say_how(lab: &VmLab) {
+fn say_how(lab: &VmLab, plain: bool) {
+    if plain {
+        return;
+    }
     println!("The cluster is up. For example:");
     println!("  cargo xtask vm-lab ctl node ls");
     println!("  cargo xtask vm-lab ssh {}", lab.machines()[0].name());

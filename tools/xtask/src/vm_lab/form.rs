@@ -118,16 +118,16 @@ struct Tokens {
 
 /// Runs `act` for all machines at once; the first error counts.
 pub fn each(machines: &[Machine], act: impl Fn(&Machine) -> Result<()> + Sync) -> Result<()> {
+    parallel(machines, act).into_iter().collect()
+}
+
+/// Runs `act` for all items at once, and returns the results in their order.
+pub fn parallel<T: Sync>(items: &[T], act: impl Fn(&T) -> Result<()> + Sync) -> Vec<Result<()>> {
     thread::scope(|scope| {
         let act = &act;
-        let running: Vec<_> =
-            machines.iter().map(|machine| scope.spawn(move || act(machine))).collect();
-        // All are waited for; the first error in their order is told.
-        let ended: Vec<Result<()>> = running
-            .into_iter()
-            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-            .collect();
-        ended.into_iter().collect()
+        let running: Vec<_> = items.iter().map(|item| scope.spawn(move || act(item))).collect();
+        let joined = running.into_iter().map(thread::ScopedJoinHandle::join);
+        joined.map(|ended| ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
     })
 }
 
@@ -144,6 +144,18 @@ pub fn install(lab: &VmLab, machine: &Machine, packages: &Packages) -> Result<()
     let files: Vec<&Path> = packages.of(machine.role)?.iter().map(|file| file.as_path()).collect();
     lab.copy(&name, &files, &format!("{FOLDER}/packages"))?;
     lab.script(&name, &format!("sh {FOLDER}/provision/install.sh {role} {FOLDER}/packages"))?;
+    // Users check a machine before it joins. The drill repeats the check afterwards.
+    doctor(lab, &name, &format!("--role {role}"))
+}
+
+/// Fails unless `clusterctl doctor` exits with 0, and then shows the checks that did not pass.
+pub fn doctor(lab: &VmLab, machine: &str, options: &str) -> Result<()> {
+    let mut ssh = lab.ssh(machine, Some(&format!("clusterctl doctor {options} 2>&1")))?;
+    let output = ssh.output().context("running ssh")?;
+    let report = String::from_utf8_lossy(&output.stdout);
+    let problems: Vec<&str> = report.lines().filter(|line| !line.starts_with("OK ")).collect();
+    let status = output.status;
+    ensure!(status.success(), "doctor failed on {machine} ({status}):\n{}", problems.join("\n"));
     Ok(())
 }
 
@@ -297,7 +309,7 @@ pub fn wait_ready(lab: &VmLab, within: Duration) -> Result<()> {
             Err(error) if begin.elapsed() > within => {
                 return Err(error.context(format!("no answer within {within:?}")));
             }
-            _ => thread::sleep(Duration::from_millis(200)),
+            _ => thread::sleep(Duration::from_millis(500)),
         }
     }
 }
@@ -331,7 +343,10 @@ pub fn save_logs(lab: &VmLab) -> Result<PathBuf> {
         let name = machine.name();
         // One that does not answer any more must not hide the others' journals.
         let journal = lab
-            .script(&name, "journalctl --no-pager --lines 5000; systemctl --no-pager --failed")
+            .script(
+                &name,
+                "journalctl --no-pager --merge --lines 20000; systemctl --no-pager --failed",
+            )
             .unwrap_or_else(|error| format!("{error}\n"));
         let path = folder.join(format!("{name}-journal.log"));
         fs::write(&path, journal).with_context(|| format!("writing {}", path.display()))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,21 +11,21 @@ use cluster_vmlab::VmLab;
 
 use crate::cluster::{Replica, ask_within, parse_replica};
 
+use super::client::Client;
+
 const PORT: u16 = 80;
-/// An emulated machine that boots, or whose neighbours do, takes its time.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// A machine without power says nothing; looking for replicas, the next one is asked soon.
 const LOOK_WITHIN: Duration = Duration::from_secs(1);
-const BETWEEN_LOOKS: Duration = Duration::from_millis(50);
-const BETWEEN_VISITS: Duration = Duration::from_millis(100);
+const BETWEEN_LOOKS: Duration = Duration::from_millis(200);
+const BETWEEN_VISITS: Duration = Duration::from_millis(300);
 
-/// Asks these workers until the replicas seen satisfy `enough`; returns them and how long it took.
+/// Asks these workers until the replicas seen satisfy `enough`, and returns them.
 pub fn until(
     lab: &VmLab,
     workers: &[Ipv4Addr],
     within: Duration,
     enough: impl Fn(&[Replica]) -> bool + Sync,
-) -> Result<(Vec<Replica>, Duration)> {
+) -> Result<Vec<Replica>> {
     let begin = Instant::now();
     let seen = lab.inside(|| {
         let mut seen = BTreeMap::new();
@@ -42,7 +42,7 @@ pub fn until(
             }
             let replicas: Vec<Replica> = seen.values().cloned().collect();
             if enough(&replicas) {
-                return Ok((replicas, begin.elapsed()));
+                return Ok(replicas);
             }
             thread::sleep(BETWEEN_LOOKS);
         }
@@ -57,63 +57,44 @@ pub fn until(
     }
 }
 
-/// One visit through every worker; every worker must answer.
-pub fn each(lab: &VmLab, workers: &[Ipv4Addr]) -> Result<()> {
-    let failed = lab.inside(|| {
-        let ask = |worker: &Ipv4Addr| {
-            let answer = ask_within(SocketAddr::from((*worker, PORT)), "/", ANSWER_WITHIN);
-            answer.err().map(|error| format!("{worker}: {error}"))
-        };
-        workers.iter().filter_map(ask).collect::<Vec<_>>()
-    })?;
-    if failed.is_empty() { Ok(()) } else { bail!("no answer from {}", failed.join(", ")) }
-}
-
-/// How visits went while something was done.
+/// How requests went while something was done.
 #[derive(Debug, Default)]
 pub struct Visits {
     pub made: usize,
-    /// Answered by another worker than the one asked first, as a balancer before them would do.
+    /// Answered by another worker than the one asked first, as a load balancer would arrange.
     pub elsewhere: usize,
     /// Answered by none.
     pub lost: Vec<String>,
 }
 
-/// Visits the workers in turn, one visit after the other, while `act` runs.
-pub fn under_load<T>(
-    lab: &VmLab,
-    workers: &[Ipv4Addr],
-    act: impl FnOnce() -> Result<T>,
-) -> Result<(T, Visits)> {
-    let stop = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let visitor = scope.spawn(|| lab.inside(|| visit(workers, &stop)));
-        let done = act();
-        stop.store(true, Ordering::Release);
-        let visits = visitor.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        Ok((done?, visits))
-    })
+impl Visits {
+    /// Sends one request, beginning with the next client in turn. Each client has another worker.
+    pub fn add(&mut self, clients: &[Client<'_>]) {
+        let order = clients.iter().cycle().skip(self.made % clients.len()).take(clients.len());
+        let failures = order.map_while(|client| client.get("/").err());
+        let failures: Vec<String> = failures.map(|error| format!("{error:#}")).collect();
+        self.made += 1;
+        if failures.len() == clients.len() {
+            self.lost.push(failures.join(", "));
+        } else if !failures.is_empty() {
+            self.elsewhere += 1;
+        }
+    }
 }
 
-fn visit(workers: &[Ipv4Addr], stop: &AtomicBool) -> Visits {
-    let mut visits = Visits::default();
-    while !stop.load(Ordering::Acquire) {
-        let turn = visits.made % workers.len();
-        let order = workers[turn..].iter().chain(&workers[..turn]);
-        visits.made += 1;
-        let mut failures = Vec::new();
-        for worker in order {
-            match ask_within(SocketAddr::from((*worker, PORT)), "/", ANSWER_WITHIN) {
-                Ok(_) => break,
-                Err(error) => failures.push(format!("{worker}: {error}")),
+/// Repeats `request` on another thread while `act` runs.
+pub fn repeat_during(
+    mut request: impl FnMut() + Send,
+    act: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    thread::scope(|scope| {
+        // Dropping the sender ends the thread, also if `act` panics.
+        let (_running, stopped) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while stopped.recv_timeout(BETWEEN_VISITS) == Err(RecvTimeoutError::Timeout) {
+                request();
             }
-        }
-        if failures.len() == workers.len() {
-            visits.lost.push(failures.join(", "));
-        } else if !failures.is_empty() {
-            visits.elsewhere += 1;
-        }
-        thread::sleep(BETWEEN_VISITS);
-    }
-    visits
+        });
+        act()
+    })
 }

@@ -5,7 +5,8 @@ use std::time::Instant;
 use anyhow::{Result, bail, ensure};
 
 use super::super::form;
-use super::Drill;
+use super::cluster::ensure_untouched;
+use super::{Drill, report, web};
 
 /// Below the data folder, so that it is the same file system wherever that is.
 const FILL: &str = "/var/lib/cluster-fill";
@@ -28,18 +29,12 @@ fn fill(drill: &Drill<'_>, machine: &str) -> Result<()> {
     Ok(())
 }
 
-fn free(drill: &Drill<'_>, machine: &str) -> Result<()> {
+pub(super) fn free(drill: &Drill<'_>, machine: &str) -> Result<()> {
     drill.lab.script(machine, &format!("rm -rf {FILL}")).map(drop).map_err(Into::into)
 }
 
-/// What an interrupted drill left.
-pub(super) fn free_all(drill: &Drill<'_>) -> Result<()> {
-    drill.lab.machines().iter().try_for_each(|machine| free(drill, &machine.name()))
-}
-
 pub(super) fn worker(drill: &Drill<'_>) -> Result<()> {
-    let lab = drill.lab;
-    let victim = drill.occupied()?;
+    let victim = web::create(drill)?;
     fill(drill, &victim)?;
     println!("    {victim} has no free byte");
     let outcome = full_worker(drill, &victim);
@@ -51,16 +46,15 @@ pub(super) fn worker(drill: &Drill<'_>) -> Result<()> {
         ensure!(running == 1, "the task does not run: {}", reasons(drill, SERVICE)?);
         Ok(())
     })?;
-    drill.tell(begin, "there is room again, and the task runs");
-    form::ctl_output(lab, &["service", "rm", SERVICE])?;
-    form::wait_ready(lab, drill.patience())?;
+    report(begin, "there is room again, and the task runs");
+    drill.wait_ready()?;
     Ok(())
 }
 
 /// A new task on the full node says why it does not run; those from before go on.
 fn full_worker(drill: &Drill<'_>, victim: &str) -> Result<()> {
     let lab = drill.lab;
-    let before = drill.running_tasks(super::SERVICE)?;
+    let before = drill.running_tasks(web::SERVICE)?;
     let begin = Instant::now();
     let constraint = format!("node.hostname=={victim}");
     let create = ["service", "create", "--detach", "--name", SERVICE, "--constraint", &constraint];
@@ -81,8 +75,8 @@ fn full_worker(drill: &Drill<'_>, victim: &str) -> Result<()> {
             None => bail!("nobody says that the disk is full; service ps says: {reasons}"),
         }
     })?;
-    drill.tell(begin, &told);
-    super::ensure_untouched(&before, &drill.running_tasks(super::SERVICE)?, "the full disk")
+    report(begin, &told);
+    ensure_untouched(&before, &drill.running_tasks(web::SERVICE)?, "the full disk")
 }
 
 /// Errors and messages of the service's tasks.
@@ -98,7 +92,8 @@ pub(super) fn manager(drill: &Drill<'_>) -> Result<()> {
     let lab = drill.lab;
     let Some(victim) = form::managers(lab).next() else { bail!("a lab has managers") };
     let victim = victim.name();
-    let tasks = drill.running_tasks(super::SERVICE)?;
+    web::create(drill)?;
+    let tasks = drill.running_tasks(web::SERVICE)?;
     let since = now(drill, &victim)?;
     fill(drill, &victim)?;
     println!("    {victim} has no free byte");
@@ -107,9 +102,9 @@ pub(super) fn manager(drill: &Drill<'_>) -> Result<()> {
     free(drill, &victim)?;
     outcome?;
     drill.retry("a write", || label(drill, "after"))?;
-    form::wait_ready(lab, drill.patience())?;
-    drill.tell(begin, "there is room again; writes are accepted, all nodes are ready");
-    super::ensure_untouched(&tasks, &drill.running_tasks(super::SERVICE)?, "the full disk")
+    drill.wait_ready()?;
+    report(begin, "there is room again; writes are accepted, all nodes are ready");
+    ensure_untouched(&tasks, &drill.running_tasks(web::SERVICE)?, "the full disk")
 }
 
 /// Writes until the log needs a new block; then the journal must name the trouble.
@@ -131,7 +126,7 @@ fn full_manager(drill: &Drill<'_>, victim: &str, since: &str) -> Result<()> {
             None => bail!("{victim} took {writes} writes and said nothing of a full disk"),
         }
     })?;
-    drill.tell(begin, &format!("{writes} writes were made, and the journal says: {told}"));
+    report(begin, &format!("{writes} writes were made, and the journal says: {told}"));
     Ok(())
 }
 
@@ -160,6 +155,6 @@ fn label(drill: &Drill<'_>, value: &str) -> Result<String> {
     for label in &labels {
         update.extend(["--label-add", label]);
     }
-    update.push(super::SERVICE);
+    update.push(web::SERVICE);
     form::ctl_output(drill.lab, &update)
 }

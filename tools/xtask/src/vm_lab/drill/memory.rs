@@ -1,4 +1,4 @@
-//! A container that takes more memory than its service may, on cgroup v2.
+//! Memory limits on cgroup v2.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,25 +8,23 @@ use anyhow::{Context, Result, ensure};
 use crate::cluster::ask_within;
 
 use super::super::form;
-use super::Drill;
+use super::cluster::{TOOLS, ensure_untouched};
+use super::{Drill, report};
 
 const SERVICE: &str = "greedy";
 const PORT: u16 = 8081;
 const LIMIT_MB: u64 = 64;
 const WITHIN: Duration = Duration::from_secs(20);
 
-pub(super) fn run(drill: &Drill<'_>) -> Result<()> {
+pub(super) fn limit(drill: &Drill<'_>) -> Result<()> {
     let lab = drill.lab;
     let begin = Instant::now();
-    let (limit, publish) = (format!("{LIMIT_MB}M"), format!("{PORT}:80"));
-    let create = ["service", "create", "--detach", "--name", SERVICE, "--limit-memory", &limit];
-    form::ctl_output(lab, &[&create[..], &["--publish", &publish, "web:1"]].concat())?;
-    let worker = *drill.addresses(|_| true).first().context("a lab has workers")?;
+    drill.create(SERVICE, &format!("--limit-memory {LIMIT_MB}M --publish {PORT}:80"))?;
+    let worker = drill.workers().first().context("a lab has workers")?.address();
     let address = SocketAddr::from((worker, PORT));
     let ask = |path: &'static str| lab.inside(move || ask_within(address, path, WITHIN));
     drill.retry("an answer of the greedy one", || Ok(ask("/")??))?;
-    let tasks = form::ctl_json(lab, &["service", "ps", SERVICE])?;
-    let node = tasks[0]["node"].as_str().context("the task has no node")?.to_owned();
+    let node = drill.task_field(SERVICE, "node")?;
     let kind = lab.script(&node, "stat --file-system --format %T /sys/fs/cgroup")?;
     ensure!(kind.trim() == "cgroup2fs", "{node} has {} and not cgroup v2", kind.trim());
     let limited = lab.script(
@@ -34,7 +32,7 @@ pub(super) fn run(drill: &Drill<'_>) -> Result<()> {
         &format!("find /sys/fs/cgroup -name memory.max -exec grep -lx {} {{}} +", LIMIT_MB << 20),
     )?;
     ensure!(!limited.trim().is_empty(), "no cgroup on {node} has a limit of {LIMIT_MB} MB");
-    drill.tell(begin, &format!("it runs on {node}, limited in {}", limited.trim()));
+    report(begin, &format!("it runs on {node}, limited in {}", limited.trim()));
 
     let begin = Instant::now();
     // The answer does not come: whoever eats is killed.
@@ -51,9 +49,23 @@ pub(super) fn run(drill: &Drill<'_>) -> Result<()> {
     })?;
     let table = form::ctl_output(lab, &["service", "ps", "--no-trunc", SERVICE])?;
     ensure!(table.contains("out of memory"), "people are not told:\n{table}");
-    drill.tell(begin, "service ps says that it ran out of memory");
+    report(begin, "service ps says that it ran out of memory");
     drill.retry("its successor", || Ok(ask("/")??))?;
-    drill.tell(begin, "its successor answers");
-    form::ctl_output(lab, &["service", "rm", SERVICE])?;
+    report(begin, "its successor answers");
+    Ok(())
+}
+
+/// The page cache of a volume counts against the limit, so the kernel must be able to reclaim it.
+pub(super) fn btrfs(drill: &Drill<'_>) -> Result<()> {
+    let begin = Instant::now();
+    let mount = "--mount source=large,target=/data,size=400M,snapshots=1";
+    drill.create(SERVICE, &format!("{TOOLS} --limit-memory 32M {mount}"))?;
+    let tasks = drill.running_tasks(SERVICE)?;
+    let write = "dd if=/dev/zero of=/data/file bs=1M count=150 conv=fsync status=none; \
+        stat --file-system --format %T /data";
+    let kind = drill.exec(SERVICE, write)?;
+    ensure!(kind == "btrfs", "the volume has {kind} and not btrfs");
+    ensure_untouched(&tasks, &drill.running_tasks(SERVICE)?, "writing")?;
+    report(begin, "150 MiB are written under a limit of 32 MiB");
     Ok(())
 }

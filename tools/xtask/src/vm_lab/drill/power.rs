@@ -3,24 +3,25 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use cluster_vmlab::Machine;
 
 use super::super::form;
-use super::{Drill, REPLICAS, SERVICE, ensure_untouched};
+use super::cluster::ensure_untouched;
+use super::ledger::{self, Ledger};
+use super::web::{self, REPLICAS, SERVICE};
+use super::{Drill, report};
 
 pub(super) fn worker(drill: &Drill<'_>) -> Result<()> {
-    let victim = drill.occupied()?;
+    let victim = web::create(drill)?;
     let begin = Instant::now();
     drill.lab.power_off(&victim)?;
     println!("    {victim} is without power");
-    let replicas = drill.wait_replicas(|node| node != victim)?;
+    let replicas = web::wait(drill, Some(&victim))?;
     let nodes: Vec<_> = replicas.iter().map(|replica| replica.node.as_str()).collect();
-    drill.tell(begin, &format!("two replicas answer elsewhere ({})", nodes.join(", ")));
+    report(begin, &format!("two replicas answer elsewhere ({})", nodes.join(", ")));
 
     let begin = Instant::now();
-    drill.lab.power_on(&victim)?;
-    form::wait_ready(drill.lab, drill.patience())?;
-    drill.tell(begin, &format!("{victim} has power again and is a ready node"));
+    drill.power_on(&victim)?;
+    report(begin, &format!("{victim} has power again and is a ready node"));
     Ok(())
 }
 
@@ -30,6 +31,7 @@ pub(super) fn leader(drill: &Drill<'_>) -> Result<()> {
         println!("    left out: a lab of {managers} managers cannot lose one (`--managers 3`)");
         return Ok(());
     }
+    web::create(drill)?;
     let before = drill.running_tasks(SERVICE)?;
     let victim = leading(drill)?;
     let begin = Instant::now();
@@ -39,7 +41,7 @@ pub(super) fn leader(drill: &Drill<'_>) -> Result<()> {
     drill.retry("a write", || {
         form::ctl_output(drill.lab, &["service", "scale", "--detach", &more])
     })?;
-    drill.tell(begin, "a write is accepted and durable");
+    report(begin, "a write is accepted and durable");
     let successor = drill.retry("a leader", || leading(drill))?;
     ensure!(successor != victim, "{victim} is without power and said to lead");
     drill.retry("a third replica", || {
@@ -47,20 +49,18 @@ pub(super) fn leader(drill: &Drill<'_>) -> Result<()> {
         ensure!(running == REPLICAS + 1, "{running} replicas run");
         Ok(())
     })?;
-    drill.tell(begin, &format!("{successor} leads; a third replica runs"));
+    report(begin, &format!("{successor} leads; a third replica runs"));
     let after = drill.running_tasks(SERVICE)?;
     let stayed: Vec<String> = after.into_iter().filter(|task| before.contains(task)).collect();
     ensure_untouched(&before, &stayed, "the loss of the leader")?;
 
     let begin = Instant::now();
-    drill.lab.power_on(&victim)?;
-    form::wait_ready(drill.lab, drill.patience())?;
-    drill.tell(begin, &format!("{victim} has power again and is one of the group"));
-    form::ctl_output(drill.lab, &["service", "scale", &format!("{SERVICE}={REPLICAS}")])?;
+    drill.power_on(&victim)?;
+    report(begin, &format!("{victim} has power again and is one of the group"));
     Ok(())
 }
 
-fn leading(drill: &Drill<'_>) -> Result<String> {
+pub(super) fn leading(drill: &Drill<'_>) -> Result<String> {
     let info = form::ctl_json(drill.lab, &["cluster", "info"])?;
     let managers = info["managers"].as_array().context("cluster info lists no managers")?;
     let leader = managers.iter().find(|manager| manager["leader"] == true);
@@ -69,25 +69,38 @@ fn leading(drill: &Drill<'_>) -> Result<String> {
 }
 
 pub(super) fn blackout(drill: &Drill<'_>) -> Result<()> {
-    let begin = Instant::now();
-    for machine in drill.lab.machines() {
-        drill.lab.power_off(&machine.name())?;
-    }
-    drill.tell(begin, "no machine has power");
-    let begin = Instant::now();
-    for machine in drill.lab.machines() {
-        drill.lab.power_on(&machine.name())?;
-    }
-    // From here on nobody does anything but visit port 80.
-    let replicas = drill.wait_replicas(|_| true)?;
-    drill.tell(begin, &format!("{} replicas answer, by themselves", replicas.len()));
-    form::wait_ready(drill.lab, drill.patience())?;
-    drill.tell(begin, "all nodes are ready");
-    let names: Vec<String> = drill.lab.machines().iter().map(Machine::name).collect();
-    for name in names {
-        drill.lab.wait(&name)?;
-        let failed = drill.lab.script(&name, "systemctl --failed --plain --no-legend")?;
-        ensure!(failed.trim().is_empty(), "after its boot {name} has failed units:\n{failed}");
-    }
+    web::create(drill)?;
+    let ledger = Ledger::create(drill, "")?;
+    let (name, target) = (ledger::NAME, drill.other_worker(&ledger.home()?)?);
+    let task = drill.running_tasks(name)?;
+    let machines = drill.lab.machines();
+    ledger.loses_nothing_during(|| {
+        drill.ctl(&format!("volume move --detach {name}/1 {target}"))?;
+        drill.retry("the last round of the move", || {
+            ensure!(drill.running_tasks(name)? != task, "the volume is {}", ledger.part()?);
+            Ok(())
+        })?;
+        drill.ctl("secret create last /proc/version")?;
+        let part = ledger.part()?;
+        form::each(machines, |machine| Ok(drill.lab.power_off(&machine.name())?))?;
+        println!(
+            "    no machine has power; the volume was on {}, moving to {}",
+            part["node"], part["moves_to"]
+        );
+
+        let begin = Instant::now();
+        form::each(machines, |machine| Ok(drill.lab.power_on(&machine.name())?))?;
+        web::wait(drill, None)?;
+        report(begin, "two replicas answer without any help");
+        form::each(machines, |machine| drill.power_on(&machine.name()))?;
+        drill.retry("the end of the move", || {
+            let part = ledger.part()?;
+            ensure!(part["moves_to"].is_null(), "the volume is {part}");
+            Ok(())
+        })?;
+        report(begin, &format!("all nodes are ready, and the volume is on {}", ledger.home()?));
+        Ok(())
+    })?;
+    drill.ctl("secret inspect last").context("the last write before the power cut was lost")?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Newer packages on every machine while visitors come: the daemons are replaced, containers and
-//! their shims are the same processes as before.
+//! Upgrades of our packages and of the system, under load. The daemons are replaced, while the
+//! containers and their shims remain the same processes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,35 +11,70 @@ use cluster_vmlab::{Machine, Role};
 
 use crate::cargo;
 
-use super::super::{form, visit};
-use super::{Drill, SERVICE, ensure_untouched};
+use super::super::client::{Client, Entry, HOST};
+use super::super::form;
+use super::super::visit::{self, Visits};
+use super::cluster::ensure_untouched;
+use super::{Drill, report};
+
+const SERVICE: &str = "loaded";
+const PORT: u16 = 85;
 
 /// Process id, start time in ticks since boot, and name: together nobody else's.
 const CONTAINERS: &str = "for pid in $(pgrep -x 'web|cluster-shim'); do \
      echo \"$pid $(cut -d ' ' -f 22 /proc/$pid/stat) $(cat /proc/$pid/comm)\"; done";
 
-pub(super) fn run(drill: &Drill<'_>) -> Result<()> {
-    let packages = match &drill.upgrade {
+pub(super) fn packages(drill: &Drill<'_>) -> Result<()> {
+    let packages = match drill.upgrade {
         Some(folder) => form::Packages::find(folder)?,
         None => newer(drill)?,
     };
-    if form::workers(drill.lab).count() > 1 {
-        drill.spread()?;
-    }
-    let tasks = drill.running_tasks(SERVICE)?;
-    let all = drill.addresses(|_| true);
     // Managers first, one by one, as docs/upgrades.md says; then the workers.
-    let ((), visits) = visit::under_load(drill.lab, &all, || {
+    under_load(drill, "the upgrade", || {
         drill.lab.machines().iter().try_for_each(|machine| upgrade(drill, machine, &packages))
+    })
+}
+
+/// Debian's nftables service flushes all rules when it starts.
+pub(super) fn system(drill: &Drill<'_>) -> Result<()> {
+    let restart = "systemctl restart nftables systemd-networkd; systemctl daemon-reexec";
+    under_load(drill, "the restarts", || {
+        for machine in drill.lab.machines() {
+            drill.shell(&machine.name(), restart)?;
+            drill.wait_ready()?;
+        }
+        Ok(())
     })?;
-    println!(
-        "    {} visits meanwhile: {} answered by another worker than asked first, {} lost",
-        visits.made,
-        visits.elsewhere,
-        visits.lost.len()
-    );
-    ensure!(visits.lost.is_empty(), "visits were lost: {}", visits.lost.join("; "));
-    ensure_untouched(&tasks, &drill.running_tasks(SERVICE)?, "the upgrade")
+    drill.ctl(&format!("network check {SERVICE} {SERVICE}:80")).map(drop)
+}
+
+/// Sends requests to a published port and to a route during `act`. No request may be lost and no
+/// task replaced, and afterwards every worker must answer.
+fn under_load(drill: &Drill<'_>, what: &str, act: impl FnOnce() -> Result<()>) -> Result<()> {
+    drill.create(SERVICE, &format!("--mode global --publish {PORT}:80 --route {HOST}"))?;
+    let tasks = drill.running_tasks(SERVICE)?;
+    let clients = |entry| -> Result<Vec<Client<'_>>> {
+        drill.workers().iter().map(|worker| Client::new(drill.lab, worker, entry)).collect()
+    };
+    let (by_port, by_route) =
+        (clients(Entry::Port(PORT))?, drill.retry("a CA", || clients(Entry::Route))?);
+    let ask_all =
+        || by_port.iter().chain(&by_route).try_for_each(|client| client.get("/").map(drop));
+    drill.retry("answers through every worker", ask_all)?;
+    let mut all = [("published port", Visits::default()), ("route", Visits::default())];
+    let request = || {
+        all[0].1.add(&by_port);
+        all[1].1.add(&by_route);
+    };
+    visit::repeat_during(request, act)?;
+    for (entry, Visits { made, elsewhere, lost }) in all {
+        ensure!(lost.is_empty(), "requests to the {entry} were lost: {}", lost.join("; "));
+        println!(
+            "    {made} requests to the {entry}: none lost, {elsewhere} retried at another worker"
+        );
+    }
+    ask_all()?;
+    ensure_untouched(&tasks, &drill.running_tasks(SERVICE)?, what)
 }
 
 fn upgrade(drill: &Drill<'_>, machine: &Machine, packages: &form::Packages) -> Result<()> {
@@ -53,7 +88,7 @@ fn upgrade(drill: &Drill<'_>, machine: &Machine, packages: &form::Packages) -> R
     let begin = Instant::now();
     let said = lab.script(&name, "dpkg --install /root/upgrade/*.deb 2>&1")?;
     let took = begin.elapsed();
-    form::wait_ready(lab, drill.patience())?;
+    drill.wait_ready()?;
 
     let active = lab.script(&name, &format!("systemctl is-active {unit} || true"))?;
     ensure!(active.trim() == "active", "{name}: {unit} is {}; dpkg said:\n{said}", active.trim());
@@ -74,7 +109,7 @@ fn upgrade(drill: &Drill<'_>, machine: &Machine, packages: &form::Packages) -> R
             format!(", its {} processes of containers as before", containers.lines().count())
         }
     };
-    drill.tell(
+    report(
         begin,
         &format!("{name} has {unit} {version} (dpkg took {:.1} s){shown}", took.as_secs_f64()),
     );
