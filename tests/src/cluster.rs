@@ -19,6 +19,9 @@ pub const SOON: Duration = Duration::from_secs(20);
 /// Options of services whose tasks wait for their node, however long it is away.
 pub const PATIENTLY: [&str; 2] = ["--on-disconnect", "wait"];
 
+/// Begins the line by which the test runner recognizes a panic in a lab.
+pub const LAB_PANIC: &str = "a process of the lab panicked";
+
 /// A running lab; taken down, and checked for leftovers, when dropped.
 pub struct Cluster {
     lab: Option<Lab>,
@@ -334,13 +337,14 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         let panicking = std::thread::panicking();
         let panics = self.lab.as_ref().map(Lab::panics).unwrap_or_default();
+        panics.iter().for_each(|panic| eprintln!("{LAB_PANIC}: {panic}"));
         if (panicking || !panics.is_empty()) && self.lab.is_some() {
             eprintln!("{}", self.story());
         }
         let down = Lab::remove_in(install::lab_base(), &self.name);
         let left = Lab::leftovers_in(install::lab_base(), &self.name);
         if !panicking {
-            assert!(panics.is_empty(), "processes of the lab panicked: {panics:#?}");
+            assert!(panics.is_empty(), "the lab's panic records are not empty");
             down.expect("the lab goes down");
             assert_eq!(
                 left.expect("leftovers are looked for"),

@@ -39,6 +39,9 @@ enum Command {
     Demo(demo::Args),
     /// Set up what is missing, then run every test.
     Test(test::Args),
+    /// The part of `vm-lab cargo-test` that runs inside the machine.
+    #[command(hide = true)]
+    TestPrebuilt { plan: std::path::PathBuf },
     /// Check format, lints, layers, dependencies and house rules; changes nothing.
     Verify,
     /// Format the code and apply clippy's fixes.
@@ -73,6 +76,7 @@ fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
         Command::Demo(args) => demo::run(&args),
         Command::Test(args) => test::run(&args),
+        Command::TestPrebuilt { plan } => test::run_prebuilt(&plan),
         Command::Chaos(args) => chaos::run(&args),
         Command::Verify => verify::run(),
         Command::Fix => fix::run(),

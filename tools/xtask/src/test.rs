@@ -1,13 +1,16 @@
 //! `cargo xtask test`: from a fresh clone to a tested one, with all set-up.
 
+mod panics;
 mod programs;
 mod runner;
 mod skipped;
 
+use std::fs;
 use std::path::Path;
 use std::thread;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
+use serde::{Deserialize, Serialize};
 
 use crate::cargo;
 use crate::deb;
@@ -19,7 +22,7 @@ use crate::setup;
 use crate::tidy;
 use crate::verify;
 
-use self::programs::Program;
+pub use self::programs::{Program, build};
 use self::runner::{Group, Job, Tally};
 
 #[derive(clap::Args)]
@@ -43,6 +46,27 @@ pub fn run(args: &Args) -> Result<()> {
     let tally = phases.run("tests", || tests(&programs, args))?;
     println!("test: {tally}; {}", phases.summary());
     tally.verdict(args.strict)
+}
+
+/// Tests that were built on another computer.
+#[derive(Serialize, Deserialize)]
+pub struct Plan {
+    pub programs: Vec<Program>,
+    pub filters: Vec<String>,
+}
+
+/// Runs the [`Plan`] in this file, on a machine that has no cargo and is too slow for several labs at once.
+pub fn run_prebuilt(file: &Path) -> Result<()> {
+    let text = fs::read(file).with_context(|| format!("reading {}", file.display()))?;
+    let Plan { programs, filters } = serde_json::from_slice(&text).context("reading the plan")?;
+    let mut jobs: Vec<Job> = programs::list(&programs, false)?.into_iter().map(Job::from).collect();
+    jobs.retain(|job| filters.iter().any(|filter| job.name.contains(filter.as_str())));
+    for job in jobs.iter_mut().filter(|job| job.group == Group::Clusters) {
+        job.group = Group::Alone;
+    }
+    let tally = runner::run(jobs, &file.with_file_name("test-times.txt"))?;
+    println!("test: {tally}");
+    tally.verdict(false)
 }
 
 fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -19,7 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use super::programs::Test;
-use super::skipped;
+use super::{panics, skipped};
 use crate::phases::seconds;
 
 /// A test that takes longer hangs.
@@ -49,6 +50,8 @@ pub enum Group {
     Pure,
     /// Nothing but work for a processor, and much of it, whatever the clock says.
     Patient,
+    /// Whole clusters on a slow machine: one at a time, after all other tests.
+    Alone,
     /// Tests that failed beside others.
     Again,
 }
@@ -79,7 +82,7 @@ impl Group {
     /// Clusters come before whatever runs beside them, and who waits before who works.
     fn niceness(self) -> &'static str {
         match self {
-            Self::Successive | Self::Clusters | Self::Again => "0",
+            Self::Successive | Self::Clusters | Self::Alone | Self::Again => "0",
             Self::Machines | Self::Pure => "10",
             Self::Patient => "19",
         }
@@ -118,6 +121,8 @@ enum Outcome {
     Skipped(String),
     /// With what it printed.
     Failed(String),
+    /// A thread or process other than the test itself panicked. Such a test gets no second try.
+    Panicked(String),
 }
 
 struct Ended {
@@ -150,7 +155,7 @@ impl Tally {
                 self.passed.push(ended);
             }
             Outcome::Skipped(why) => self.skipped.push((ended.name, why)),
-            Outcome::Failed(output) => {
+            Outcome::Failed(output) | Outcome::Panicked(output) => {
                 println!("FAILED {name} after {took}\n{output}");
                 self.failed.push(ended);
             }
@@ -231,7 +236,7 @@ impl Run {
     }
 
     fn has_room(&self, group: Group) -> bool {
-        use Group::{Again, Clusters, Machines, Patient, Pure, Successive};
+        use Group::{Again, Alone, Clusters, Machines, Patient, Pure, Successive};
         let running = |groups: &[Group]| -> usize {
             groups.iter().filter_map(|group| self.running.get(group)).sum()
         };
@@ -241,7 +246,8 @@ impl Run {
             Machines => running(&[Machines]) < MACHINES && self.has_room(Pure),
             Pure => running(&[Machines, Pure]) < self.processors,
             Patient => running(&[Patient]) < self.processors,
-            Again => running(&[Successive, Clusters, Again]) == 0,
+            Alone => running(&[Machines, Pure, Patient, Alone, Again]) == 0,
+            Again => running(&[Successive, Clusters, Alone, Again]) == 0,
         }
     }
 
@@ -318,6 +324,9 @@ fn locked(run: &Mutex<Run>) -> MutexGuard<'_, Run> {
 
 fn execute(job: &Job) -> Result<Outcome> {
     let limit = job.group.longest_s().to_string();
+    let record = tempfile::NamedTempFile::new().context("creating a panic record")?;
+    // Some tests run daemons as other users.
+    fs::set_permissions(record.path(), fs::Permissions::from_mode(0o666))?;
     let output = Command::new("nice")
         .args(["-n", job.group.niceness()])
         // Ctrl-C reaches the test, too.
@@ -326,10 +335,17 @@ fn execute(job: &Job) -> Result<Outcome> {
         .args(&job.args)
         .current_dir(&job.folder)
         .env("CARGO_MANIFEST_DIR", &job.folder)
+        .env(panics::RECORD_VARIABLE, record.path())
         .output()
         .context("running `nice` and `timeout`, parts of coreutils")?;
     let said = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() {
+    let panic = panics::find(
+        &job.name,
+        output.status.success(),
+        &fs::read_to_string(record.path())?,
+        &said,
+    );
+    if output.status.success() && panic.is_none() {
         let skipped = skipped::reason(&said).map(str::to_owned);
         return Ok(skipped.map_or(Outcome::Passed, Outcome::Skipped));
     }
@@ -338,7 +354,10 @@ fn execute(job: &Job) -> Result<Outcome> {
     if output.status.code() == Some(TIMED_OUT) {
         text.push_str(&format!("ended after {limit} s, which no test needs\n"));
     }
-    Ok(Outcome::Failed(text))
+    Ok(match panic {
+        Some(panic) => Outcome::Panicked(format!("{text}a thread or process panicked: {panic}\n")),
+        None => Outcome::Failed(text),
+    })
 }
 
 #[cfg(test)]
@@ -388,6 +407,19 @@ mod tests {
         assert!(run.next().is_none());
         assert_eq!(run.tally.to_string(), "1 passed, 1 failed, 0 skipped");
         assert_eq!(run.tally.again, ["a"]);
+    }
+
+    #[test]
+    fn a_panic_fails_a_test_without_a_second_try() {
+        let scripts = [
+            "echo '1 traffic a.rs:1:2' >> $CLUSTER_PANIC_LOG",
+            "echo 'a process of the lab panicked: worker-1: 1 shim a.rs:1:2' >&2; false",
+            "echo \"thread 'relay' (7) panicked at a.rs:1:2:\" >&2",
+        ];
+        for script in scripts {
+            let outcome = execute(&job(Group::Clusters, "quiet", script)).unwrap();
+            assert!(matches!(outcome, Outcome::Panicked(text) if text.contains("a.rs:1:2")));
+        }
     }
 
     #[test]

@@ -1,0 +1,126 @@
+//! `cargo xtask vm-lab cargo-test`: runs the tests that depend on the kernel inside one virtual machine.
+//!
+//! The test programs are built on this computer. They and the sources are copied to the same paths in the machine,
+//! because tests find programs and fixtures by paths that are compiled into them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use cluster_vmlab::{Options, VmLab};
+
+use crate::phases::Phases;
+use crate::test::{self, Program};
+use crate::{cargo, image};
+
+const MACHINE: &str = "worker-1";
+/// Their tests all run.
+const PACKAGES: [&str; 3] = ["cluster-network", "cluster-runtime", "cluster-worker"];
+/// The main scenarios, as filters.
+const SCENARIOS: [&str; 5] = [
+    "cluster-tests::it services::",
+    "cluster-tests::it failures::",
+    "cluster-tests::it names::",
+    "cluster-tests::it volumes::",
+    "cluster-tests::it ways::",
+];
+/// The programs that these tests start.
+const PROGRAMS: [&str; 6] = [
+    "cluster-manager",
+    "cluster-worker",
+    "cluster-worker-shim",
+    "cluster-shim",
+    "clusterctl",
+    "xtask",
+];
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Run only tests whose name contains one of these [default: all tests of the network, runtime and worker crates,
+    /// and the main scenarios].
+    filters: Vec<String>,
+    /// The kernel that the machine boots.
+    #[arg(long, value_enum, default_value = "debian")]
+    kernel: super::KernelChoice,
+}
+
+/// After a failure the machine stays up for inspection, and the next call uses it again.
+pub fn run(folder: &Path, args: &Args) -> Result<()> {
+    let mut phases = Phases::new();
+    phases.run("set-up", super::qemu::ensure)?;
+    let web = phases.run("image", image::build)?;
+    let mut programs = phases.run("build", || test::build(false))?;
+    programs.retain(|program| {
+        PACKAGES.contains(&program.package.as_str())
+            || (program.package == "cluster-tests" && program.target == "it")
+    });
+    let options = Options {
+        folder: folder.to_owned(),
+        managers: 0,
+        workers: 1,
+        memory_mb: 4096,
+        cpus: 2,
+        kernel: args.kernel.into(),
+        accelerator: None,
+        mirror: None,
+    };
+    let lab =
+        phases.run("machine", || Ok(VmLab::up(&options, &mut |line| eprintln!("    {line}"))?))?;
+    let metadata = cargo::metadata()?;
+    let debug = metadata.target_directory.join("debug");
+    phases.run("copy", || {
+        let executables = programs.iter().map(|program| program.path.clone());
+        let executables = executables.chain(PROGRAMS.map(|name| debug.join(name)));
+        copy(&lab, &metadata.workspace_root, executables.collect(), &web)
+    })?;
+    let filters = match args.filters.is_empty() {
+        true => PACKAGES.iter().chain(&SCENARIOS).map(|&filter| filter.to_owned()).collect(),
+        false => args.filters.clone(),
+    };
+    phases.run("tests", || run_in_machine(&lab, &debug.join("xtask"), programs, filters))?;
+    println!("{}", phases.summary());
+    super::down(folder, false)
+}
+
+fn copy(lab: &VmLab, workspace: &Path, executables: Vec<PathBuf>, image: &Path) -> Result<()> {
+    let staging = tempfile::tempdir_in(lab.run_folder()).context("creating a staging directory")?;
+    let staged = |path: &Path| -> Result<PathBuf> {
+        let staged = staging.path().join(path.strip_prefix("/")?);
+        fs::create_dir_all(staged.parent().unwrap_or(staging.path()))?;
+        Ok(staged)
+    };
+    for executable in executables {
+        // Symbols are most of a test program's size.
+        cargo::run(Command::new("strip").arg("-o").arg(staged(&executable)?).arg(&executable))?;
+    }
+    fs::copy(image, staged(image)?).context("copying the image")?;
+    let sources = ["crates", "deploy", "examples", "tests"];
+    let into = staged(&workspace.join("crates"))?.with_file_name("");
+    cargo::run(Command::new("cp").arg("-a").args(sources).arg(into).current_dir(workspace))?;
+
+    let mut tar = Command::new("tar");
+    tar.arg("-cC").arg(staging.path()).arg(".").stdout(Stdio::piped());
+    let mut tar = tar.spawn().context("running tar")?;
+    let archive = tar.stdout.take().context("tar's output")?;
+    // The staging directory's mode must not become that of `/`.
+    let unpacked =
+        cargo::run(lab.ssh(MACHINE, Some("tar -xC / --no-overwrite-dir"))?.stdin(archive));
+    let packed = tar.wait()?;
+    unpacked?;
+    ensure!(packed.success(), "tar failed ({packed})");
+    Ok(())
+}
+
+fn run_in_machine(
+    lab: &VmLab,
+    xtask: &Path,
+    programs: Vec<Program>,
+    filters: Vec<String>,
+) -> Result<()> {
+    let plan = serde_json::to_vec(&test::Plan { programs, filters })?;
+    lab.script_with_input(MACHINE, "cat >/root/tests.json", &plan)?;
+    let script = format!("'{}' test-prebuilt /root/tests.json", xtask.display());
+    cargo::run(&mut lab.ssh(MACHINE, Some(&script))?)
+        .context("tests failed in the machine, which stays up until `cargo xtask vm-lab down`")
+}
