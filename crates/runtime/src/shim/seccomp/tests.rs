@@ -92,7 +92,7 @@ fn every_name_of_the_profile_has_a_number_on_some_processor() {
     let modes = ["x86_64", "aarch64"].map(|processor| architectures(processor).unwrap());
     let has_number = |name: &&str| modes.iter().flatten().any(|it| it.numbers.contains_key(name));
     let unknown: Vec<_> =
-        allowed(capabilities::ALL).into_iter().filter(|it| !has_number(it)).collect();
+        allowed(&capabilities::ALL).into_iter().filter(|it| !has_number(it)).collect();
     // One call of RISC-V, and PowerPC's name of `arm_sync_file_range`.
     assert_eq!(unknown, ["riscv_hwprobe", "sync_file_range2"]);
 }
