@@ -81,7 +81,7 @@ pub async fn run(program: &'static str, arguments: &[&str], input: &str) -> Resu
         }
         Ok((told, child.wait_with_output().await?))
     };
-    let (told, output) = tokio::time::timeout(PATIENCE, ended)
+    let (told, output) = tokio::time::timeout(RUN_TIMEOUT, ended)
         .await
         .map_err(|_| failed(io::ErrorKind::TimedOut.into()))?
         .map_err(failed)?;
@@ -93,6 +93,8 @@ pub async fn run(program: &'static str, arguments: &[&str], input: &str) -> Resu
     Err(Error::Refused { program, reason: first_line.to_owned() })
 }
 
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The first call after a boot loads kernel modules, which can take over 10 s on a busy machine. A worker whose first
+/// call fails runs without a router.
+const RUN_TIMEOUT: Duration = Duration::from_secs(45);
 /// Rules of others that are longer are not looked at.
 const OUTPUT_MAX: u64 = 16 << 20;
