@@ -1,7 +1,7 @@
 //! One direction of a relay.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use cluster_identity::net::Room;
@@ -73,8 +73,9 @@ impl Direction {
         let turn = self.carried + TURN;
         while self.state != State::Done {
             if self.carried >= turn {
-                context.waker().wake_by_ref();
-                return Poll::Pending;
+                // tokio resumes a yielded task after it has polled sockets and timers. After `wake_by_ref` it would
+                // do so only every 61 turns, and on a slow machine with one CPU the pings of other workers time out.
+                ready!(pin!(tokio::task::yield_now()).poll(context));
             }
             if self.pipe.is_some() {
                 ready!(self.poll_pass(context, from, to))?;
@@ -183,7 +184,7 @@ mod tests {
 
     use tokio::io::{
         AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, DuplexStream, Join, duplex,
-        empty, join, sink,
+        empty, join, repeat, sink,
     };
 
     use super::*;
@@ -223,6 +224,27 @@ mod tests {
         assert!((TURN..TURN + PIECE as u64).contains(&turns[0]), "{turns:?}");
         poll_fn(|context| Poll::Ready(way.poll(context, &mut from, &mut to).is_pending())).await;
         assert!(way.room.is_none());
+    }
+
+    #[tokio::test]
+    async fn an_endless_burst_does_not_starve_other_sockets() {
+        let (mut peer, other) = std::os::unix::net::UnixStream::pair().unwrap();
+        std::io::Write::write_all(&mut peer, b"ping").unwrap();
+        other.set_nonblocking(true).unwrap();
+        let relay = tokio::spawn(async move {
+            // The runtime learns that this socket is readable only when it polls for I/O.
+            let other = tokio::net::UnixStream::from_std(other).unwrap();
+            let (mut from, mut to) = (join(repeat(7), sink()), join(empty(), sink()));
+            let mut way = Direction::new();
+            tokio::select! {
+                biased;
+                ready = other.readable() => ready.unwrap(),
+                ended = poll_fn(|context| way.poll(context, &mut from, &mut to)) => panic!("{ended:?}"),
+            }
+            way.carried
+        });
+        let carried = relay.await.unwrap();
+        assert!(carried < 3 * TURN, "{carried} bytes were relayed first");
     }
 
     #[tokio::test]
