@@ -22,7 +22,10 @@ pub(super) fn run(drill: &Drill<'_>) -> Result<()> {
 
     let refusal =
         drill.exec(SERVICE, &format!("! {DOCKER} service scale --detach {SERVICE}=2 2>&1"))?;
-    ensure!(refusal.contains("`view`"), "the refusal does not name the scope: {refusal}");
+    ensure!(
+        refusal.contains("scope manage"),
+        "the refusal does not name the necessary scope: {refusal}"
+    );
     let tasks = drill.list(&format!("service ps {SERVICE}"))?;
     ensure!(tasks.len() == 1, "the service was scaled: {tasks:?}");
     report(begin, &format!("scaling is refused: {refusal}"));
