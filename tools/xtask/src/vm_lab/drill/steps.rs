@@ -57,13 +57,17 @@ pub(super) enum Step {
 
 impl Step {
     /// These depend most on the kernel and need no boot.
-    pub(super) const QUICK: [Self; 6] = [
+    pub(super) const QUICK: [Self; 10] = [
+        Self::Replicas,
         Self::Tour,
         Self::Confinement,
         Self::Connections,
         Self::Encrypted,
         Self::Direct,
+        Self::Metrics,
+        Self::Memory,
         Self::Btrfs,
+        Self::Docker,
     ];
 
     /// The name that `--step` takes, and the function.
