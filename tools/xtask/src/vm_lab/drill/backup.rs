@@ -73,10 +73,7 @@ pub(super) fn directory(drill: &Drill<'_>) -> Result<()> {
     })?;
     ensure!(error.contains(ADVICE), "the error does not advise {ADVICE}: {error}");
     drill.ctl("cluster update --backup-to off")?;
-    report(
-        begin,
-        &format!("the backup fails in the sandbox, and the error advises a path with a minus"),
-    );
+    report(begin, "the backup fails in the sandbox, and the error advises a path with a minus");
 
     let advised =
         format!("printf '[Service]\\n{ADVICE}\\n' | install -D -m 644 /dev/stdin {DROP_IN}");
