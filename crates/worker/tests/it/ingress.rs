@@ -80,10 +80,9 @@ fn it_serves_without_any_right_and_sees_nothing_of_the_machine() {
             fs::read_link("/proc/thread-self/ns/net").ok()
         );
         let environment = fs::read_to_string(proc.join("environ")).unwrap();
-        assert!(
-            environment.split_terminator('\0').all(|it| it.starts_with("RUST_")),
-            "{environment}"
-        );
+        let is_harmless =
+            |it: &str| it.starts_with("RUST_") || it.starts_with("CLUSTER_PANIC_LOG=");
+        assert!(environment.split_terminator('\0').all(is_harmless), "{environment}");
         let mut open = fs::read_dir(proc.join("fd")).unwrap().flatten();
         assert!(open.all(|it| fs::read_link(it.path()).ok() != fs::canonicalize(PROGRAM).ok()));
 
