@@ -56,18 +56,18 @@ pub fn ways(
             Some(own_mtu.min(node.mtu).saturating_sub(headers))
         };
         let tunnel = match (carrier, devices.encrypted) {
-            // Connections are to fit into the tunnel all the same, so that they can go there at any time.
-            (Carrier::Clear, _)
-                if let Some((device, machine)) = devices.direct_to(node.underlay) =>
-            {
-                NextHop { gateway: Some(machine), mtu: mtu(TUNNEL_HEADERS), ..way(device) }
-            }
-            (Carrier::Clear, _) => NextHop {
-                gateway: Some(TUNNEL_NEIGHBOUR),
-                peer: Some(node.underlay),
-                own_end: devices.own_end.filter(|own| own.is_ipv4() == node.underlay.is_ipv4()),
-                mtu: mtu(TUNNEL_HEADERS),
-                ..way(devices.tunnel)
+            (Carrier::Clear, _) => match devices.direct_to(node.underlay) {
+                // Connections are to fit into the tunnel all the same, so that they can go there at any time.
+                Some((device, machine)) => {
+                    NextHop { gateway: Some(machine), mtu: mtu(TUNNEL_HEADERS), ..way(device) }
+                }
+                None => NextHop {
+                    gateway: Some(TUNNEL_NEIGHBOUR),
+                    peer: Some(node.underlay),
+                    own_end: devices.own_end.filter(|own| own.is_ipv4() == node.underlay.is_ipv4()),
+                    mtu: mtu(TUNNEL_HEADERS),
+                    ..way(devices.tunnel)
+                },
             },
             (Carrier::Encrypted(_), Some(device)) => {
                 NextHop { mtu: mtu(ENCRYPTED_HEADERS), ..way(device) }
