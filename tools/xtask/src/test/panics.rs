@@ -21,6 +21,10 @@ const EXPECTED: &[&str] = &[
 /// The first panic in a test's panic record or on its standard error, unless the test expects one. A test that has
 /// not `passed` has panicked itself, so only a lab's report counts on its standard error.
 pub fn find(test: &str, passed: bool, record: &str, stderr: &str) -> Option<String> {
+    // The simulation fails for panics by itself, except for those of its deliberate bugs.
+    if test.starts_with("cluster-sim::") {
+        return None;
+    }
     let printed = stderr.lines().filter(|line| {
         line.contains(LAB_PANIC)
             || (passed && line.contains("thread '") && line.contains(" panicked at "))
