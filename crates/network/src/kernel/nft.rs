@@ -93,8 +93,7 @@ pub async fn run(program: &'static str, arguments: &[&str], input: &str) -> Resu
     Err(Error::Refused { program, reason: first_line.to_owned() })
 }
 
-/// The first call after a boot loads kernel modules, which can take over 10 s on a busy machine. A worker whose first
-/// call fails runs without a router.
+/// The first call after a boot loads kernel modules, which can take over 10 s on a busy machine.
 const RUN_TIMEOUT: Duration = Duration::from_secs(45);
 /// Rules of others that are longer are not looked at.
 const OUTPUT_MAX: u64 = 16 << 20;

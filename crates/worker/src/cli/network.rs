@@ -57,6 +57,8 @@ pub(super) async fn prepare(
             Err(error) if has_tasks(&args.run_dir) => {
                 return Err(error.context("taking over the router, behind which tasks run"));
             }
+            // The machine is busy, for example after a boot. The service manager starts the worker again.
+            Err(error) if is_timeout(&error) => return Err(error.context("setting up the router")),
             Err(error) => {
                 let reason = chain(error.as_ref());
                 tracing::warn!(reason, "tasks of this node find no others by name");
@@ -87,6 +89,11 @@ pub(super) async fn prepare(
         shared = Some(Routing { routed, router });
     }
     Ok(Prepared { bridge, shared, lack, traffic })
+}
+
+fn is_timeout(error: &anyhow::Error) -> bool {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+    causes.any(|cause| cause.kind() == std::io::ErrorKind::TimedOut)
 }
 
 /// The file that pins the router's namespace.
@@ -207,5 +214,22 @@ impl Prepared {
             tell,
             clock::follow(&node, session)
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn only_a_timeout_of_the_router_is_worth_a_restart() {
+        let failure = |kind: ErrorKind| {
+            let error = router::Error::Router { step: "adding a device", source: kind.into() };
+            anyhow::Error::from(error).context("trying a router")
+        };
+        assert!(is_timeout(&failure(ErrorKind::TimedOut)));
+        assert!(!is_timeout(&failure(ErrorKind::Unsupported)));
     }
 }
