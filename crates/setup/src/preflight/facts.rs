@@ -82,6 +82,7 @@ pub enum ImageTrial {
     Works,
     /// The program that makes it.
     NotInstalled,
+    TimedOut,
     Fails(String),
 }
 

@@ -3,15 +3,18 @@
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
 use cluster_model::volume::protection::MKFS_BTRFS_OPTIONS;
 use tokio::process::Command;
 
-use super::{PROGRAM_MAX, storage};
+use super::storage;
 use crate::preflight::facts::ImageTrial;
 
 /// The smallest image that workers make of btrfs.
 const IMAGE_BYTES: u64 = 128 << 20;
+/// The first mount loads kernel modules, and btrfs's run benchmarks as they load.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes a file system of this kind, and mounts it where nobody sees it.
 pub(super) async fn try_image(existing: &Path, kind: &str) -> ImageTrial {
@@ -41,7 +44,7 @@ pub(super) async fn try_image(existing: &Path, kind: &str) -> ImageTrial {
 async fn run(folder: &Path, program: &str, args: &[&str]) -> ImageTrial {
     let mut command = Command::new(program);
     command.args(args).current_dir(folder).stdin(Stdio::null()).kill_on_drop(true);
-    match tokio::time::timeout(PROGRAM_MAX, command.output()).await {
+    match tokio::time::timeout(PROGRAM_TIMEOUT, command.output()).await {
         Ok(Ok(output)) if output.status.success() => ImageTrial::Works,
         Ok(Ok(output)) => {
             let said = String::from_utf8_lossy(&output.stderr);
@@ -49,7 +52,7 @@ async fn run(folder: &Path, program: &str, args: &[&str]) -> ImageTrial {
         }
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => ImageTrial::NotInstalled,
         Ok(Err(error)) => ImageTrial::Fails(format!("{program}: {error}")),
-        Err(_) => ImageTrial::Fails(format!("{program} did not end in time")),
+        Err(_) => ImageTrial::TimedOut,
     }
 }
 

@@ -21,6 +21,7 @@ pub(super) fn loop_devices(facts: &Facts) -> Option<Verdict> {
             let seen = format!("mkfs.ext4 is not installed: {lacks}");
             bad(Level::Warn, seen, "`apt install e2fsprogs`")
         }
+        ImageTrial::TimedOut => timed_out(),
         ImageTrial::Fails(why) => bad(
             Level::Warn,
             format!("{lacks}: {why}"),
@@ -36,6 +37,7 @@ pub(super) fn btrfs(facts: &Facts) -> Option<Verdict> {
         ImageTrial::NotInstalled => {
             (format!("not installed: {lacks}"), "install btrfs-progs and restart the worker")
         }
+        ImageTrial::TimedOut => return timed_out(),
         ImageTrial::Fails(why) => (
             format!("{lacks}: {why}"),
             "`modprobe btrfs`, or use a kernel that has it; it also needs loop devices",
@@ -55,6 +57,11 @@ pub(super) fn btrfs(facts: &Facts) -> Option<Verdict> {
         false => fix,
     };
     bad(Level::Warn, seen, fix)
+}
+
+fn timed_out() -> Option<Verdict> {
+    let fix = "run `clusterctl doctor` again when the machine is less busy";
+    bad(Level::Warn, "unknown: mounting a test image timed out", fix)
 }
 
 pub(super) fn restic(facts: &Facts) -> Option<Verdict> {
@@ -94,6 +101,12 @@ mod tests {
         );
         let none = worker_spoiled("loop", |w| w.ext4 = ImageTrial::Fails("no device".into()));
         assert!(none.level == Level::Warn && none.fix.contains("modprobe loop"));
+    }
+
+    #[test]
+    fn a_timeout_is_not_blamed_on_the_kernel() {
+        let check = worker_spoiled("btrfs", |w| w.btrfs = ImageTrial::TimedOut);
+        assert!(check.seen.contains("timed out") && !check.fix.contains("modprobe"), "{check:?}");
     }
 
     #[test]
