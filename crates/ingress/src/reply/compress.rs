@@ -1,8 +1,9 @@
 //! gzip and zstd for text, as it streams.
 
 use std::io::{self, Write};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use flate2::write::GzEncoder;
 use http::response::Parts;
@@ -115,8 +116,8 @@ impl Compressor {
         while let Some(encoder) = &mut self.encoder {
             if self.turn_bytes >= TURN_BYTES {
                 self.turn_bytes = 0;
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
+                // Unlike `wake_by_ref`, this lets tokio poll sockets and timers before the next turn.
+                ready!(pin!(tokio::task::yield_now()).poll(cx));
             }
             match download.poll_frame(cx)?.map(|frame| frame.map(Frame::into_data)) {
                 Poll::Ready(Some(Ok(part))) => {
