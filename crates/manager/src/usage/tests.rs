@@ -83,7 +83,7 @@ fn promtool_finds_nothing_wrong_with_the_leaders_metrics() {
     [1, 2].into_iter().for_each(|node| measured.take(answer(node, 0, 2, 1)));
     let mut promtool = Program::new("promtool");
     let Ok(mut promtool) = promtool.args(["check", "metrics"]).stdin(Stdio::piped()).spawn() else {
-        return println!("SKIPPED: promtool is not installed");
+        return eprintln!("SKIPPED: promtool is not installed");
     };
     promtool.stdin.take().unwrap().write_all(render(&state(), &measured).as_bytes()).unwrap();
     assert!(promtool.wait().unwrap().success());

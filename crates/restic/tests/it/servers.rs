@@ -24,7 +24,7 @@ async fn round_trip(repository: &Repository) {
 
 fn is_there(program: &Path) -> bool {
     if !program.exists() {
-        eprintln!("skipped: {} is not installed", program.display());
+        eprintln!("SKIPPED: {} is not installed", program.display());
     }
     program.exists()
 }

@@ -24,6 +24,10 @@ const ACCEPTED: &[(&str, &str)] = &[
         "the_profile_is_docker_s_but_for_the_listed_differences",
         "Docker's own profile is not in the repository",
     ),
+    (
+        "a_segment_far_ahead_ends_no_connection_to_the_outside",
+        "the tests of Docker Swarm load IPVS, and the tested rule is not used beside it",
+    ),
     ("beside_ufw_itself", FIREWALLS),
     ("beside_firewalld_itself", FIREWALLS),
     ("nodes_get_in_where_ufw_is_once_its_commands_were_typed", FIREWALLS),

@@ -108,6 +108,9 @@ fn a_segment_far_ahead_ends_no_connection_to_a_service() {
 
 #[test]
 fn a_segment_far_ahead_ends_no_connection_to_the_outside() {
+    if std::path::Path::new("/proc/net/ip_vs").exists() {
+        return eprintln!("SKIPPED: the rule is left out once the kernel has loaded IPVS");
+    }
     machine(|dir| async move {
         let mut world = World::new(&dir, 1).await;
         let outside = cable(&dir, "outside", 99);

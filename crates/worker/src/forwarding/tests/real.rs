@@ -20,7 +20,7 @@ const RSYSLOG: &str = "/usr/sbin/rsyslogd";
 
 fn is_there(program: &Path) -> bool {
     if !program.exists() {
-        eprintln!("skipped: {} is not installed", program.display());
+        eprintln!("SKIPPED: {} is not installed", program.display());
     }
     program.exists()
 }
