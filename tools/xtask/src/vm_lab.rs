@@ -50,7 +50,11 @@ enum Command {
     /// Show the machines.
     Status,
     /// Run a command on a machine, or get a shell there.
-    Ssh { machine: String, command: Vec<String> },
+    Ssh {
+        machine: String,
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        command: Vec<String>,
+    },
     /// Run clusterctl as the lab's administrator.
     Ctl {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]

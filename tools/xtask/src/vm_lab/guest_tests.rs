@@ -12,7 +12,7 @@ use cluster_vmlab::{Options, VmLab};
 
 use crate::phases::Phases;
 use crate::test::{self, Program};
-use crate::{cargo, image};
+use crate::{cargo, image, setup};
 
 const MACHINE: &str = "worker-1";
 /// Their tests all run.
@@ -35,6 +35,10 @@ const PROGRAMS: [&str; 6] = [
     "xtask",
 ];
 
+/// Third-party programs that tests compare our metrics with. They are copied from this computer, because their packages
+/// would start servers in every machine.
+const TOOLS: [&str; 2] = ["/usr/bin/prometheus-node-exporter", "/usr/bin/promtool"];
+
 #[derive(clap::Args)]
 pub struct Args {
     /// Run only tests whose name contains one of these [default: all tests of the network, runtime and worker crates,
@@ -48,7 +52,10 @@ pub struct Args {
 /// After a failure the machine stays up for inspection, and the next call uses it again.
 pub fn run(folder: &Path, args: &Args) -> Result<()> {
     let mut phases = Phases::new();
-    phases.run("set-up", super::qemu::ensure)?;
+    phases.run("set-up", || {
+        super::qemu::ensure()?;
+        setup::ensure(&[setup::MONITORING])
+    })?;
     let web = phases.run("image", image::build)?;
     let mut programs = phases.run("build", || test::build(false))?;
     programs.retain(|program| {
@@ -72,13 +79,14 @@ pub fn run(folder: &Path, args: &Args) -> Result<()> {
     phases.run("copy", || {
         let executables = programs.iter().map(|program| program.path.clone());
         let executables = executables.chain(PROGRAMS.map(|name| debug.join(name)));
+        let executables = executables.chain(TOOLS.map(PathBuf::from));
         copy(&lab, &metadata.workspace_root, executables.collect(), &web)
     })?;
     let filters = match args.filters.is_empty() {
         true => PACKAGES.iter().chain(&SCENARIOS).map(|&filter| filter.to_owned()).collect(),
         false => args.filters.clone(),
     };
-    phases.run("tests", || run_in_machine(&lab, &debug.join("xtask"), programs, filters))?;
+    phases.run("tests", || run_in_machine(&lab, &metadata.target_directory, programs, filters))?;
     println!("{}", phases.summary());
     super::down(folder, false)
 }
@@ -95,7 +103,7 @@ fn copy(lab: &VmLab, workspace: &Path, executables: Vec<PathBuf>, image: &Path) 
         cargo::run(Command::new("strip").arg("-o").arg(staged(&executable)?).arg(&executable))?;
     }
     fs::copy(image, staged(image)?).context("copying the image")?;
-    let sources = ["crates", "deploy", "examples", "tests"];
+    let sources = ["crates", "deploy", "docs", "examples", "tests"];
     let into = staged(&workspace.join("crates"))?.with_file_name("");
     cargo::run(Command::new("cp").arg("-a").args(sources).arg(into).current_dir(workspace))?;
 
@@ -114,13 +122,17 @@ fn copy(lab: &VmLab, workspace: &Path, executables: Vec<PathBuf>, image: &Path) 
 
 fn run_in_machine(
     lab: &VmLab,
-    xtask: &Path,
+    target: &Path,
     programs: Vec<Program>,
     filters: Vec<String>,
 ) -> Result<()> {
     let plan = serde_json::to_vec(&test::Plan { programs, filters })?;
     lab.script_with_input(MACHINE, "cat >/root/tests.json", &plan)?;
-    let script = format!("'{}' test-prebuilt /root/tests.json", xtask.display());
+    // Cargo creates `tmp` for tests when it builds them.
+    let script = format!(
+        "mkdir -p '{0}/tmp' && '{0}/debug/xtask' test-prebuilt /root/tests.json",
+        target.display()
+    );
     cargo::run(&mut lab.ssh(MACHINE, Some(&script))?)
         .context("tests failed in the machine, which stays up until `cargo xtask vm-lab down`")
 }

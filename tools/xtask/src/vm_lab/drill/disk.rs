@@ -51,7 +51,7 @@ pub(super) fn worker(drill: &Drill<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A new task on the full node says why it does not run; those from before go on.
+/// The node reports its full disk, and its tasks keep running. A new task waits for it.
 fn full_worker(drill: &Drill<'_>, victim: &str) -> Result<()> {
     let lab = drill.lab;
     let before = drill.running_tasks(web::SERVICE)?;
@@ -59,21 +59,12 @@ fn full_worker(drill: &Drill<'_>, victim: &str) -> Result<()> {
     let constraint = format!("node.hostname=={victim}");
     let create = ["service", "create", "--detach", "--name", SERVICE, "--constraint", &constraint];
     form::ctl_output(lab, &[&create[..], &["--restart-max-delay", "5s", "web:1"]].concat())?;
-    // A worker that cannot even write down what it is to run has no task to tell of; then its node does.
-    let told = drill.retry("a word about the full disk", || {
-        let reasons = reasons(drill, SERVICE)?;
-        if reasons.to_lowercase().contains(FULL) {
-            return Ok(format!("service ps says: {reasons}"));
-        }
+    let told = drill.retry("a report of the full disk", || {
         let node = form::ctl_json(lab, &["node", "inspect", victim])?;
-        let notices = node["notices"].as_array().map_or(&[][..], Vec::as_slice).iter();
-        let notice = notices.filter_map(|notice| notice.as_str()).find(|notice| {
-            notice.starts_with("unhealthy: ") && notice.to_lowercase().contains(FULL)
-        });
-        match notice {
-            Some(notice) => Ok(format!("node inspect says: {notice}")),
-            None => bail!("nobody says that the disk is full; service ps says: {reasons}"),
-        }
+        let notices = node["notices"].to_string();
+        ensure!(node["healthy"] == false, "{victim} counts as healthy");
+        ensure!(notices.contains("is full") || notices.to_lowercase().contains(FULL), "{notices}");
+        Ok(format!("node inspect says: {notices}"))
     })?;
     report(begin, &told);
     ensure_untouched(&before, &drill.running_tasks(web::SERVICE)?, "the full disk")

@@ -19,6 +19,8 @@ use super::{Drill, report};
 
 const SERVICE: &str = "loaded";
 const PORT: u16 = 85;
+/// An emulated worker can take half a minute to restart.
+const LEASE_DURING_UPGRADE: &str = "2m";
 
 /// Process id, start time in ticks since boot, and name: together nobody else's.
 const CONTAINERS: &str = "for pid in $(pgrep -x 'web|cluster-shim'); do \
@@ -29,9 +31,18 @@ pub(super) fn packages(drill: &Drill<'_>) -> Result<()> {
         Some(folder) => form::Packages::find(folder)?,
         None => newer(drill)?,
     };
-    // Managers first, one by one, as docs/upgrades.md says; then the workers.
+    let upgrade_all = |role| {
+        let mut machines = drill.lab.machines().iter().filter(|machine| machine.role == role);
+        machines.try_for_each(|machine| upgrade(drill, machine, &packages))
+    };
+    // This follows docs/upgrades.md: managers first, and a longer lease while slow workers restart.
     under_load(drill, "the upgrade", || {
-        drill.lab.machines().iter().try_for_each(|machine| upgrade(drill, machine, &packages))
+        upgrade_all(Role::Manager)?;
+        let lease_ms = drill.json("cluster info")?["lease_ms"].clone();
+        drill.ctl(&format!("cluster update --lease {LEASE_DURING_UPGRADE}"))?;
+        let upgraded = upgrade_all(Role::Worker);
+        drill.ctl(&format!("cluster update --lease {lease_ms}ms"))?;
+        upgraded
     })
 }
 
