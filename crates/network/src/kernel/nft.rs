@@ -30,6 +30,13 @@ pub async fn load(text: &str) -> Result<(), Error> {
     ask(&["-f", "-"], text).await.map(drop)
 }
 
+/// Like [`load`], for a thread in another namespace. Such a thread can outlive the caller's runtime, whose timers then
+/// panic, so this uses a runtime of its own.
+pub fn load_blocking(text: &str) -> Result<(), Error> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|source| Error::Run { program: "nft", source })?.block_on(load(text))
+}
+
 /// Removes our table; one that is gone already is fine.
 pub async fn unload(table: &str) -> Result<(), Error> {
     load(&format!("table ip {table}\ndelete table ip {table}\n")).await
@@ -97,3 +104,15 @@ pub async fn run(program: &'static str, arguments: &[&str], input: &str) -> Resu
 const RUN_TIMEOUT: Duration = Duration::from_secs(45);
 /// Rules of others that are longer are not looked at.
 const OUTPUT_MAX: u64 = 16 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blocking_load_survives_the_shutdown_of_the_callers_runtime() {
+        let stopped = tokio::runtime::Runtime::new().unwrap().handle().clone();
+        let _entered = stopped.enter();
+        assert!(matches!(load_blocking("no rules"), Err(Error::Refused { .. })));
+    }
+}

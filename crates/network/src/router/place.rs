@@ -263,7 +263,7 @@ impl RouterNetns {
             return self.generation();
         }
         let run = move || {
-            let loaded = tokio::runtime::Handle::current().block_on(nft::load(&text));
+            let loaded = nft::load_blocking(&text);
             TRACKING.iter().try_for_each(Sysctl::write)?;
             Ok(loaded)
         };
