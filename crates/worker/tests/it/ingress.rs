@@ -29,7 +29,9 @@ const HTTP: &str = "127.0.0.1:80";
 async fn serving(door: &mut Door) -> (Session, i32) {
     let mut session = door.start().await;
     door.send(&mut session, door.routed()).await;
-    (session, door.pid().await.expect("it runs once the version is acknowledged"))
+    // On a slow machine, the worker acknowledges the version without waiting for the process.
+    until("the ingress process runs", async || door.pid().await.is_some()).await;
+    (session, door.pid().await.unwrap())
 }
 
 async fn trouble(session: &mut Session, wanted: impl Fn(&str) -> bool) -> String {

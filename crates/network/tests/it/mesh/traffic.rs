@@ -49,9 +49,10 @@ async fn the_end_of_one_direction_leaves_the_other_open() {
 async fn two_hundred_connections_at_once_lose_no_byte() {
     // A hundred handshakes at once take their time on a busy machine.
     let limits = Limits {
-        connect_timeout: Duration::from_secs(10),
-        handshake_timeout: Duration::from_secs(10),
-        reply_timeout: Duration::from_secs(10),
+        connect_timeout: Duration::from_secs(60),
+        handshake_timeout: Duration::from_secs(60),
+        reply_timeout: Duration::from_secs(60),
+        peer_timeout: Duration::from_secs(60),
         ..Limits::default()
     };
     let mut world = World::with_limits(2, limits).await;

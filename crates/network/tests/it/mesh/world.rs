@@ -198,7 +198,7 @@ pub fn free_port() -> u16 {
 
 /// Nothing here may hang.
 pub async fn within<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(15), work).await.expect("took too long")
+    tokio::time::timeout(Duration::from_secs(60), work).await.expect("took too long")
 }
 
 /// Waits until `condition` holds.

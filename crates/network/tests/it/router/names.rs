@@ -140,6 +140,8 @@ fn a_way_on_which_large_packets_are_lost_is_found_and_a_smaller_size_mends_it() 
         assert_eq!(found().await, Reaction::Accepts);
         // Both machines send up to 1500 bytes, and nobody tells them that this is too much.
         sh("ip link set port2 mtu 1400");
+        // A virtual switch forwards unsegmented packets of any size, so the sender must segment them itself.
+        inside(&world.machines[1].netns, || sh("ip link set eth0 gso_max_segs 1")).await;
         assert_eq!(found().await, Reaction::LosesLarge);
         ask(&web, [10, 1, 2, 4], 5432).await.unwrap_err();
         let config = RouterConfig { mtu: Some(1400), ..world.config(1) };
