@@ -11,10 +11,14 @@ use cluster_lab::{Lab, LabOptions, Place};
 use nix::fcntl::{Flock, FlockArg};
 use serde_json::Value;
 
+use crate::wait::slowdown;
 use crate::{http, install, until};
 
 /// Bound on things that take well under a second on an idle machine.
 pub const SOON: Duration = Duration::from_secs(20);
+
+/// The lease of a cluster that was created without `--lease`.
+const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 
 /// Options of services whose tasks wait for their node, however long it is away.
 pub const PATIENTLY: [&str; 2] = ["--on-disconnect", "wait"];
@@ -78,6 +82,10 @@ impl Cluster {
         options.managers = managers;
         options.workers = workers;
         adjust(&mut options);
+        if slowdown() > 1 {
+            options.ready_within *= slowdown();
+            options.lease = options.lease.max(Some(DEFAULT_LEASE * slowdown()));
+        }
         let lab = match Lab::up(&options) {
             Ok(lab) => lab,
             Err(error) => {

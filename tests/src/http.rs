@@ -4,11 +4,13 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use crate::wait::slowdown;
+
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Status and body. Call it inside the client's namespace.
 pub fn get(address: IpAddr, port: u16, path: &str) -> Result<(u16, String), String> {
-    get_within(address, port, path, TIMEOUT)
+    get_within(address, port, path, TIMEOUT * slowdown())
 }
 
 /// As [`get`], with a patience of one's own.
@@ -19,8 +21,8 @@ pub fn get_within(
     patience: Duration,
 ) -> Result<(u16, String), String> {
     let text = |error: std::io::Error| error.to_string();
-    let mut stream =
-        TcpStream::connect_timeout(&SocketAddr::from((address, port)), TIMEOUT).map_err(text)?;
+    let server = SocketAddr::from((address, port));
+    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT * slowdown()).map_err(text)?;
     stream.set_read_timeout(Some(patience)).map_err(text)?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).map_err(text)?;

@@ -5,6 +5,16 @@ use std::time::{Duration, Instant};
 /// How often a value is looked at.
 const PERIOD: Duration = Duration::from_millis(50);
 
+/// A factor for timeouts, polling intervals and the labs' lease, for machines that are much slower than usual.
+pub const SLOWDOWN_VARIABLE: &str = "CLUSTER_TEST_SLOWDOWN";
+
+/// The value of [`SLOWDOWN_VARIABLE`], or 1.
+pub fn slowdown() -> u32 {
+    let Ok(text) = std::env::var(SLOWDOWN_VARIABLE) else { return 1 };
+    let factor = text.parse().ok().filter(|factor| (1..=100).contains(factor));
+    factor.unwrap_or_else(|| panic!("{SLOWDOWN_VARIABLE} must be a whole number from 1 to 100"))
+}
+
 /// Looks until `look` answers; panics with what it said last when `bound` has passed. Answers how
 /// long it took, too.
 pub fn until<T>(
@@ -12,14 +22,14 @@ pub fn until<T>(
     bound: Duration,
     mut look: impl FnMut() -> Result<T, String>,
 ) -> (T, Duration) {
-    let started = Instant::now();
+    let (started, bound) = (Instant::now(), bound * slowdown());
     loop {
         match look() {
             Ok(value) => return (value, started.elapsed()),
             Err(last) if started.elapsed() > bound => {
                 panic!("{what}: not within {bound:?}; last: {last}");
             }
-            Err(_) => std::thread::sleep(PERIOD),
+            Err(_) => std::thread::sleep(PERIOD * slowdown()),
         }
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use cluster_tests::wait::SLOWDOWN_VARIABLE;
 use cluster_vmlab::{Options, VmLab};
 
 use crate::phases::Phases;
@@ -17,13 +18,18 @@ use crate::{cargo, image, setup};
 const MACHINE: &str = "worker-1";
 /// Their tests all run.
 const PACKAGES: [&str; 3] = ["cluster-network", "cluster-runtime", "cluster-worker"];
-/// The main scenarios, as filters.
-const SCENARIOS: [&str; 5] = [
-    "cluster-tests::it services::",
-    "cluster-tests::it failures::",
-    "cluster-tests::it names::",
-    "cluster-tests::it volumes::",
-    "cluster-tests::it ways::",
+/// The main scenarios, as filters. Under emulation, each takes minutes.
+const SCENARIOS: [&str; 10] = [
+    "services::a_service_is_created_reached_scaled_updated_and_removed",
+    "failures::a_killed_container_is_replaced",
+    "failures::a_killed_agent_adopts_its_containers",
+    "failures::a_killed_shim_leaves_its_container",
+    "failures::a_task_that_eats_too_much_memory",
+    "failures::a_lost_worker_is_replaced",
+    "failures::a_lost_leader_costs_no_write",
+    "names::an_encrypted_network_reaches_a_worker",
+    "volumes::slots_find_their_own_data",
+    "volumes::a_volume_with_a_size_keeps_to_it",
 ];
 /// The programs that these tests start.
 const PROGRAMS: [&str; 6] = [
@@ -130,8 +136,9 @@ fn run_in_machine(
     lab.script_with_input(MACHINE, "cat >/root/tests.json", &plan)?;
     // Cargo creates `tmp` for tests when it builds them.
     let script = format!(
-        "mkdir -p '{0}/tmp' && '{0}/debug/xtask' test-prebuilt /root/tests.json",
-        target.display()
+        "mkdir -p '{0}/tmp' && {SLOWDOWN_VARIABLE}={1} '{0}/debug/xtask' test-prebuilt /root/tests.json",
+        target.display(),
+        lab.accelerator().patience()
     );
     cargo::run(&mut lab.ssh(MACHINE, Some(&script))?)
         .context("tests failed in the machine, which stays up until `cargo xtask vm-lab down`")
