@@ -143,8 +143,8 @@ fn ports_and_keys_are_held_only_while_there_are_routes() {
 fn no_request_fails_while_the_worker_restarts_and_is_upgraded() {
     at_a_door(async |door| {
         let (_session, first) = serving(door).await;
-        let file = door.dir.path().join("ingress.json");
-        until("the routes are kept", async || file.exists()).await;
+        let kept = ["ingress.json", "endpoints"].map(|name| door.dir.path().join(name));
+        until("the routes are kept", async || kept.iter().all(|file| file.exists())).await;
         let stop = CancellationToken::new();
         let visitor = async |stop: CancellationToken| {
             while !stop.is_cancelled() {

@@ -52,6 +52,7 @@ async fn two_hundred_connections_at_once_lose_no_byte() {
         connect_timeout: Duration::from_secs(60),
         handshake_timeout: Duration::from_secs(60),
         reply_timeout: Duration::from_secs(60),
+        dial_deadline: Duration::from_secs(60),
         peer_timeout: Duration::from_secs(60),
         ..Limits::default()
     };
