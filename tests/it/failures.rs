@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cluster_lab::Place;
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::{SOON, usual_managers};
 use cluster_tests::{Cluster, Task, eventually, until};
 
 /// A lost worker's tasks run elsewhere within this, by promise; tests allow for a busy machine.
@@ -121,7 +121,7 @@ fn a_killed_shim_leaves_its_container_running_or_replaced() {
 
 #[test]
 fn a_lost_worker_is_replaced_and_its_stale_tasks_stop_on_return() {
-    let cluster = Cluster::up("worker", 3, 3);
+    let cluster = Cluster::up("worker", usual_managers(), 3);
     let before = cluster.serve_web(2);
     let lost = before[0].node.clone();
     let started = Instant::now();

@@ -26,6 +26,12 @@ pub const PATIENTLY: [&str; 2] = ["--on-disconnect", "wait"];
 /// Begins the line by which the test runner recognizes a panic in a lab.
 pub const LAB_PANIC: &str = "a process of the lab panicked";
 
+/// The number of managers in a scenario that does not depend on it. On a very slow machine, three managers miss each
+/// other's Raft heartbeats and hold elections all the time.
+pub fn usual_managers() -> usize {
+    if slowdown() > 1 { 1 } else { 3 }
+}
+
 /// A running lab; taken down, and checked for leftovers, when dropped.
 pub struct Cluster {
     lab: Option<Lab>,
