@@ -58,7 +58,9 @@ pub(super) async fn prepare(
                 return Err(error.context("taking over the router, behind which tasks run"));
             }
             // The machine is busy, for example after a boot. The service manager starts the worker again.
-            Err(error) if is_timeout(&error) => return Err(error.context("setting up the router")),
+            Err(error) if is_first_timeout(&error, &args.run_dir) => {
+                return Err(error.context("setting up the router"));
+            }
             Err(error) => {
                 let reason = chain(error.as_ref());
                 tracing::warn!(reason, "tasks of this node find no others by name");
@@ -91,9 +93,12 @@ pub(super) async fn prepare(
     Ok(Prepared { bridge, shared, lack, traffic })
 }
 
-fn is_timeout(error: &anyhow::Error) -> bool {
+/// Whether this is the first timeout since the boot, which emptied `run_dir`. After a second one the worker runs without
+/// a router, because it might otherwise never start.
+fn is_first_timeout(error: &anyhow::Error, run_dir: &Path) -> bool {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
     causes.any(|cause| cause.kind() == std::io::ErrorKind::TimedOut)
+        && std::fs::File::create_new(run_dir.join("router-timed-out")).is_ok()
 }
 
 /// The file that pins the router's namespace.
@@ -224,12 +229,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_timeout_of_the_router_is_worth_a_restart() {
+    fn only_the_first_timeout_of_the_router_causes_a_restart() {
+        let run_dir = tempfile::tempdir().unwrap();
         let failure = |kind: ErrorKind| {
             let error = router::Error::Router { step: "adding a device", source: kind.into() };
             anyhow::Error::from(error).context("trying a router")
         };
-        assert!(is_timeout(&failure(ErrorKind::TimedOut)));
-        assert!(!is_timeout(&failure(ErrorKind::Unsupported)));
+        assert!(!is_first_timeout(&failure(ErrorKind::Unsupported), run_dir.path()));
+        assert!(is_first_timeout(&failure(ErrorKind::TimedOut), run_dir.path()));
+        assert!(!is_first_timeout(&failure(ErrorKind::TimedOut), run_dir.path()));
     }
 }
