@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use cluster_lab::Place;
 use cluster_tests::cluster::{SOON, usual_managers};
+use cluster_tests::wait::slowdown;
 use cluster_tests::{Cluster, Task, eventually, until};
 
 /// A lost worker's tasks run elsewhere within this, by promise; tests allow for a busy machine.
@@ -290,7 +291,7 @@ fn managers_that_stood_still_blame_no_worker_for_it() {
         cluster.lab().pause(manager).expect("paused");
     }
     let begun = Instant::now();
-    while begun.elapsed() < STANDSTILL {
+    while begun.elapsed() < STANDSTILL * slowdown() {
         cluster.get(address, 80, "/").expect("containers and mesh run on");
     }
     for manager in managers {

@@ -124,7 +124,8 @@ fn rates_and_counters_are_within_5_percent_of_what_a_task_burns_allocates_and_se
         assert_near("sent counter", grown("network_transmit_bytes_total"), 60.0 * MIB);
         assert_near("cache", grown("memory_cache"), 60.0 * MIB);
         // The shell spends 1.5 s in user mode. Its time in the kernel depends on the machine.
-        assert!(grown("cpu_user_seconds_total") > 1.2 && grown("cpu_system_seconds_total") > 0.0);
+        let (user, system) = (grown("cpu_user_seconds_total"), grown("cpu_system_seconds_total"));
+        assert!(user > 1.2 && system > 0.0 && system < burnt - 1.0, "{user} + {system} of {burnt}");
         assert!(grown("cpu_cfs_periods_total") >= 15.0);
         assert_eq!(of_task(&after, "spec_cpu_quota", 1), Some(50_000.0));
         machine.stop(scope).await;

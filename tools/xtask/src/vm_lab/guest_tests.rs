@@ -18,7 +18,7 @@ use crate::{cargo, image, setup};
 const MACHINE: &str = "worker-1";
 /// Their tests all run.
 const PACKAGES: [&str; 3] = ["cluster-network", "cluster-runtime", "cluster-worker"];
-/// The main scenarios, as filters. Under emulation, each takes up to three minutes. Three managers are too slow in
+/// The main scenarios, as filters. Under emulation, each takes up to four minutes. Three managers are too slow in
 /// one emulated machine, so the loss of a leader is left to the drill.
 const SCENARIOS: [&str; 9] = [
     "services::a_service_is_created_reached_scaled_updated_and_removed",

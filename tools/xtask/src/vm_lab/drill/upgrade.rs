@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use cluster_vmlab::{Machine, Role};
+use cluster_vmlab::{Accelerator, Machine, Role};
 
 use crate::cargo;
 
@@ -39,7 +39,9 @@ pub(super) fn packages(drill: &Drill<'_>) -> Result<()> {
     under_load(drill, "the upgrade", || {
         upgrade_all(Role::Manager)?;
         let lease_ms = drill.json("cluster info")?["lease_ms"].clone();
-        drill.ctl(&format!("cluster update --lease {LEASE_DURING_UPGRADE}"))?;
+        if drill.lab.accelerator() == Accelerator::Emulation {
+            drill.ctl(&format!("cluster update --lease {LEASE_DURING_UPGRADE}"))?;
+        }
         let upgraded = upgrade_all(Role::Worker);
         drill.ctl(&format!("cluster update --lease {lease_ms}ms"))?;
         upgraded
