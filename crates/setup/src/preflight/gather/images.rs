@@ -13,7 +13,7 @@ use crate::preflight::facts::ImageTrial;
 
 /// The smallest image that workers make of btrfs.
 const IMAGE_BYTES: u64 = 128 << 20;
-/// The first mount loads kernel modules, and btrfs's run benchmarks as they load.
+/// The first mount loads kernel modules, some of which run benchmarks.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes a file system of this kind, and mounts it where nobody sees it.

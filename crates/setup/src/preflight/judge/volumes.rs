@@ -61,7 +61,7 @@ pub(super) fn btrfs(facts: &Facts) -> Option<Verdict> {
 
 fn timed_out() -> Option<Verdict> {
     let fix = "run `clusterctl doctor` again when the machine is less busy";
-    bad(Level::Warn, "unknown: mounting a test image timed out", fix)
+    bad(Level::Warn, "unknown: creating or mounting a test image timed out", fix)
 }
 
 pub(super) fn restic(facts: &Facts) -> Option<Verdict> {
