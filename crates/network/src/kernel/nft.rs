@@ -75,10 +75,10 @@ pub async fn run(program: &'static str, arguments: &[&str], input: &str) -> Resu
         .kill_on_drop(true)
         .spawn()
         .map_err(failed)?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(input.as_bytes()).await.map_err(failed)?;
-    }
     let ended = async {
+        if let Some(mut stdin) = child.stdin.take() {
+            stdin.write_all(input.as_bytes()).await?;
+        }
         let mut told = Vec::new();
         if let Some(stdout) = child.stdout.take() {
             stdout.take(OUTPUT_MAX).read_to_end(&mut told).await?;

@@ -12,6 +12,8 @@ use super::{Encrypter, Encryption, Error, PrivateKey, Router, RouterConfig, encr
 use crate::Subnet;
 use crate::kernel::netlink::Netlink;
 
+const ENCRYPTION_ATTEMPTS: u32 = 3;
+
 /// Builds what [`Router::want`] would, with a tunnel to a machine that is not there. The error says what this
 /// machine lacks. Everything is gone afterwards.
 pub fn attempt() -> io::Result<Result<(), Error>> {
@@ -25,7 +27,7 @@ pub fn attempt() -> io::Result<Result<(), Error>> {
 pub fn encrypter() -> io::Result<Option<Encrypter>> {
     unseen(async || {
         for by in [Encrypter::Kernel, Encrypter::Program] {
-            match encrypt(by).await {
+            match retry_on_timeout(async || encrypt(by).await).await {
                 Ok(()) => return Some(by),
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
@@ -35,6 +37,21 @@ pub fn encrypter() -> io::Result<Option<Encrypter>> {
         }
         None
     })
+}
+
+/// The result of the trial lasts until the worker restarts, so one slow moment after a boot must not decide it.
+async fn retry_on_timeout(mut trial: impl AsyncFnMut() -> Result<(), Error>) -> Result<(), Error> {
+    // A socket with a receive timeout reports `WouldBlock`.
+    let timeouts = [io::ErrorKind::TimedOut, io::ErrorKind::WouldBlock];
+    for _ in 1..ENCRYPTION_ATTEMPTS {
+        match trial().await {
+            Err(Error::Router { step, source }) if timeouts.contains(&source.kind()) => {
+                tracing::warn!(step, "the test of encryption timed out and is repeated");
+            }
+            result => return result,
+        }
+    }
+    trial().await
 }
 
 async fn encrypt(by: Encrypter) -> Result<(), Error> {
@@ -98,6 +115,27 @@ fn wanted() -> Wanted {
 
 #[cfg(test)]
 mod tests {
+    use std::io::ErrorKind::{NotFound, TimedOut, WouldBlock};
+
+    #[tokio::test]
+    async fn only_timeouts_of_the_encryption_trial_are_retried() {
+        let cases = [
+            (vec![TimedOut, WouldBlock], true, 3),
+            (vec![NotFound], false, 1),
+            (vec![TimedOut; 4], false, 3),
+        ];
+        for (failures, succeeds, expected_attempts) in cases {
+            let mut attempts = 0;
+            let result = super::retry_on_timeout(async || {
+                attempts += 1;
+                let failure = failures.get(attempts - 1);
+                failure.map_or(Ok(()), |&kind| Err(crate::router::at("testing")(kind.into())))
+            })
+            .await;
+            assert_eq!((result.is_ok(), attempts), (succeeds, expected_attempts), "{failures:?}");
+        }
+    }
+
     /// Needs root.
     #[test]
     fn an_attempt_leaves_nothing_on_the_machine() {
