@@ -145,8 +145,8 @@ mod tests {
             );
             inbox.send(b"world", ends).await.unwrap();
             // A connected socket receives nothing from another address.
-            let answer =
-                tokio::time::timeout(std::time::Duration::from_secs(5), client.recv(&mut buffer));
+            let hang_timeout = std::time::Duration::from_secs(60);
+            let answer = tokio::time::timeout(hang_timeout, client.recv(&mut buffer));
             assert_eq!(answer.await.unwrap().unwrap(), 5);
         }
     }

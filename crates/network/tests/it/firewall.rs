@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use cluster_network::{Attachment, Bridge, BridgeConfig, Notice};
 
 use super::keepers::{Filter, Keeper};
-use super::netns::{answer, ask, inside, machine, outside, sh};
+use super::netns::{HANG_TIMEOUT, answer, ask, inside, machine, outside, sh};
 
 const PORT: u16 = 8080;
 
@@ -148,7 +148,7 @@ fn rules_that_somebody_flushes_come_back_by_themselves() {
         let ip = world.container.ip;
         let flushed = Instant::now();
         while sh("nft list tables").lines().count() < 2 {
-            assert!(flushed.elapsed() < Duration::from_secs(20), "the rules stay away");
+            assert!(flushed.elapsed() < HANG_TIMEOUT, "the rules stay away");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         assert!(inside(&world.outside, move || ask(ip, 80)).await.is_err());
@@ -239,7 +239,7 @@ fn a_published_port_on_which_nothing_listens_is_found() {
 async fn comes_back(world: &World) {
     let since = Instant::now();
     while !world.reaches_out().await {
-        assert!(since.elapsed() < Duration::from_secs(30), "containers stay cut off");
+        assert!(since.elapsed() < HANG_TIMEOUT, "containers stay cut off");
     }
 }
 

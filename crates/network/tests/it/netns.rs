@@ -14,6 +14,9 @@ use cluster_network::{Attachment, Bridge};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 
+/// Only stops a test that hangs.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Runs `test` on a fresh machine with loopback up; `dir` is a folder of its own.
 pub fn machine<F>(test: impl FnOnce(PathBuf) -> F + Send + 'static)
 where

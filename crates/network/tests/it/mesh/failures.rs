@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_identity::Role;
 use cluster_network::Backend;
@@ -168,21 +168,24 @@ async fn a_silent_worker_is_avoided_and_its_connections_are_cut() {
     let (mut victim, name) = world.open(0).await.unwrap();
     assert_eq!(name, "b");
     frozen.send(true).unwrap();
-    let since = Instant::now();
     for _ in 0..5 {
         assert_eq!(world.ask(0).await.unwrap(), "a");
     }
-    assert!(since.elapsed() < Duration::from_secs(3), "{:?}", since.elapsed());
+    // By now the silent worker is known, and no client is sent there first.
+    let retries = world.workers[0].mesh.counters().retries.get();
+    for _ in 0..5 {
+        assert_eq!(world.ask(0).await.unwrap(), "a");
+    }
+    assert_eq!(world.workers[0].mesh.counters().retries.get(), retries);
     let error = within(victim.read_u8()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     frozen.send(false).unwrap();
-    for _ in 0..1000 {
-        if world.ask(0).await.unwrap() == "b" {
-            return;
+    within(async {
+        while world.ask(0).await.unwrap() != "b" {
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("the worker is never used again");
+    })
+    .await;
 }
 
 /// Forwards from `addr` to `target`; while frozen, connections are accepted and kept but

@@ -2,7 +2,6 @@
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use cluster_network::mesh::TaskStream;
 use cluster_network::{Backend, Endpoints, RoutedPort};
@@ -131,9 +130,9 @@ async fn a_task_that_refuses_and_a_silent_node_are_not_waited_for() {
     route(&mut world, vec![refusing, silent], Vec::new()).await;
     assert_eq!(reach(&world, "a", 1).await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
     assert!(reach(&world, "b", 80).await.is_err());
-    let begun = Instant::now();
-    assert!(reach(&world, "b", 80).await.is_err());
-    assert!(begun.elapsed() < Duration::from_millis(900), "the first attempt took a second");
     let counters = world.workers[0].mesh.counters();
+    let dialled = counters.pool_misses.get();
+    assert!(reach(&world, "b", 80).await.is_err());
+    assert_eq!(counters.pool_misses.get(), dialled, "the silent node was dialled again");
     until("all are counted", || counters.ingress_refused.get() == 3).await;
 }

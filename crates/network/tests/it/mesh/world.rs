@@ -198,16 +198,14 @@ pub fn free_port() -> u16 {
 
 /// Nothing here may hang.
 pub async fn within<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), work).await.expect("took too long")
+    tokio::time::timeout(crate::netns::HANG_TIMEOUT, work).await.expect("took too long")
 }
 
 /// Waits until `condition` holds.
 pub async fn until(what: &str, condition: impl Fn() -> bool) {
-    for _ in 0..1500 {
-        if condition() {
-            return;
-        }
+    let deadline = tokio::time::Instant::now() + crate::netns::HANG_TIMEOUT;
+    while !condition() {
+        assert!(tokio::time::Instant::now() < deadline, "{what}: did not happen");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("{what}: did not happen");
 }

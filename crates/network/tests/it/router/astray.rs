@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::world::{World, cable, hold, is_alive, serve};
-use crate::netns::{inside, machine, sh};
+use super::world::{World, cable, hold, is_alive, is_dead, serve};
+use crate::netns::{HANG_TIMEOUT, inside, machine, sh};
 
 const IPV4_HEADER: usize = 20;
 const AHEAD: u32 = 200_000_000;
@@ -70,11 +70,11 @@ fn ahead(mut packet: Vec<u8>) -> Vec<u8> {
     packet
 }
 
-/// Whether the connection ends within a moment.
+/// Whether the connection ends.
 async fn ends(open: &mut TcpStream) -> bool {
     let begin = Instant::now();
-    while is_alive(open) {
-        if begin.elapsed() > Duration::from_secs(2) {
+    while !is_dead(open) {
+        if begin.elapsed() > HANG_TIMEOUT {
             return false;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -1,12 +1,11 @@
 //! Datagrams to a service. The kernel leads all from one socket to one task, for as long as they keep coming.
 
 use std::net::{Ipv4Addr, UdpSocket};
-use std::time::Duration;
 
 use cluster_network::Router;
 
 use super::world::{World, at};
-use crate::netns::{inside, machine};
+use crate::netns::{HANG_TIMEOUT, inside, machine};
 
 #[test]
 fn datagrams_go_to_another_task_when_theirs_leaves() {
@@ -15,14 +14,13 @@ fn datagrams_go_to_another_task_when_theirs_leaves() {
         let client = world.task(1, "client", 2, &[1]).await;
         let (a, b) = (world.task(1, "a", 3, &[1]).await, world.task(1, "b", 4, &[1]).await);
         let service = Ipv4Addr::new(10, 1, 200, 1);
-        let patience = Some(Duration::from_secs(1));
         let bind = |netns| inside(netns, || UdpSocket::bind("0.0.0.0:9").unwrap());
         let (client, a, b) = (bind(&client).await, bind(&a).await, bind(&b).await);
         for (last, socket) in [(3, &a), (4, &b), (3, &a)] {
             world.services.insert(service, vec![[10, 1, 1, last].into()]);
             world.apply().await;
             client.send_to(b"hello", (service, 9)).unwrap();
-            socket.set_read_timeout(patience).unwrap();
+            socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
             let (_, from) = socket.recv_from(&mut [0; 16]).expect("a datagram");
             assert_eq!(from, ([10, 1, 1, 2], 9).into());
         }
@@ -39,7 +37,7 @@ fn datagrams_follow_a_task_that_was_replaced_while_nobody_looked() {
         let bind = |netns| {
             inside(netns, || {
                 let socket = UdpSocket::bind("0.0.0.0:9").unwrap();
-                socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+                socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
                 socket
             })
         };

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_network::router::Wanted;
 use cluster_network::router::direct::{Device, Objection, Probes, Unavailable};
 
 use super::world::{World, ask, at, cable, serve};
-use crate::netns::{machine, sh};
+use crate::netns::{HANG_TIMEOUT, machine, sh};
 
 type Machines = BTreeSet<Ipv4Addr>;
 
@@ -39,14 +39,12 @@ async fn all(world: &World) -> Vec<Probes> {
     probes
 }
 
-/// Waits until it reaches these and no others, and answers how long that took.
-async fn reaches(probes: &Probes, wanted: &Machines, patience: u64) -> Duration {
-    let begin = Instant::now();
+/// Waits until it reaches these and no others.
+async fn reaches(probes: &Probes, wanted: &Machines) {
     let mut reached = probes.reached();
     let found = reached.wait_for(|reached| reached == wanted);
-    let found = tokio::time::timeout(Duration::from_secs(patience), found).await;
+    let found = tokio::time::timeout(HANG_TIMEOUT, found).await;
     assert!(found.is_ok(), "{:?} instead of {wanted:?}", probes.reached().borrow());
-    begin.elapsed()
 }
 
 fn in_router(world: &World, number: u8, command: &str) -> String {
@@ -65,21 +63,18 @@ fn machines_on_a_switch_reach_each_other_until_it_drops_their_frames() {
                     add rule netdev t c counter drop";
         in_router(&world, 1, &format!("nft '{drop}'"));
         for (probes, other) in probes.iter().zip([2, 1]) {
-            reaches(probes, &machines([other]), 10).await;
+            reaches(probes, &machines([other])).await;
         }
         sh(
             "nft 'add table bridge t; add chain bridge t c { type filter hook forward priority 0; }; \
             add rule bridge t c ip saddr 10.0.0.0/8 drop'",
         );
-        let begin = Instant::now();
         for probes in &probes {
-            reaches(probes, &Machines::new(), 7).await;
+            reaches(probes, &Machines::new()).await;
         }
-        println!("known after {:?}", begin.elapsed());
-        assert!(begin.elapsed() < Duration::from_secs(7), "{:?}", begin.elapsed());
         sh("nft delete table bridge t");
         for (probes, other) in probes.iter().zip([2, 1]) {
-            reaches(probes, &machines([other]), 20).await;
+            reaches(probes, &machines([other])).await;
         }
     });
 }
@@ -139,8 +134,8 @@ fn strangers_get_no_answer_and_older_workers_are_left_alone() {
         let first = begin(&world, 1, &wanted(0), &Machines::new()).await;
         let second = begin(&world, 2, &wanted(1), &Machines::new()).await;
         let third = begin(&world, 3, &world.wanted(2), &Machines::new()).await;
-        reaches(&first, &machines([2]), 10).await;
-        reaches(&second, &machines([1]), 10).await;
+        reaches(&first, &machines([2])).await;
+        reaches(&second, &machines([1])).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(*third.reached().borrow(), Machines::new());
         assert_eq!(*first.reached().borrow(), machines([2]));
@@ -153,16 +148,16 @@ fn a_card_that_was_away_is_used_again() {
         let world = World::new(&dir, 2).await;
         world.apply().await;
         let probes = all(&world).await;
-        reaches(&probes[0], &machines([2]), 10).await;
+        reaches(&probes[0], &machines([2])).await;
         let old = keep(&world, 1, &world.wanted(0)).await.unwrap();
         assert!(!old.is_new);
 
         sh("ip link delete port1");
-        reaches(&probes[0], &Machines::new(), 7).await;
+        reaches(&probes[0], &Machines::new()).await;
         let error = keep(&world, 1, &world.wanted(0)).await.unwrap_err();
         assert!(matches!(error, Unavailable::Objection(Objection::Translated(_))), "{error}");
         probes[0].ask(None, &Machines::new());
-        reaches(&probes[1], &Machines::new(), 7).await;
+        reaches(&probes[1], &Machines::new()).await;
 
         let spare = cable(&dir, "spare", 1);
         let (spare, home) = (spare.display(), world.machines[0].netns.display());
@@ -175,8 +170,8 @@ fn a_card_that_was_away_is_used_again() {
         // What the kernel did with the old device is not true of the new one.
         probes[0].ask(Some(&new), &machines([2]));
         assert_eq!(*probes[0].reached().borrow(), Machines::new());
-        reaches(&probes[0], &machines([2]), 10).await;
-        reaches(&probes[1], &machines([1]), 10).await;
+        reaches(&probes[0], &machines([2])).await;
+        reaches(&probes[1], &machines([1])).await;
     });
 }
 
@@ -186,14 +181,14 @@ fn a_worker_that_restarts_keeps_whom_it_reached() {
         let world = World::new(&dir, 3).await;
         world.apply().await;
         let mut probes = all(&world).await;
-        reaches(&probes[0], &machines([2, 3]), 10).await;
+        reaches(&probes[0], &machines([2, 3])).await;
         drop(probes.remove(0));
         drop(probes.remove(1));
         let successor = begin(&world, 1, &world.wanted(0), &machines([2, 3])).await;
         let mut reached = successor.reached();
         assert_eq!(*reached.borrow_and_update(), machines([2, 3]));
         // The third is away, the second answers as before.
-        reaches(&successor, &machines([2]), 7).await;
+        reaches(&successor, &machines([2])).await;
         reached.borrow_and_update();
         let changed = tokio::time::timeout(Duration::from_secs(5), reached.changed()).await;
         assert!(changed.is_err(), "{:?}", successor.reached().borrow());

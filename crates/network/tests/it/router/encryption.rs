@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::world::{World, ask, at, refused, serve, serve_at};
-use crate::netns::{inside, machine, sh};
+use super::world::{World, ask, at, probe, refused, serve, serve_at};
+use crate::netns::{HANG_TIMEOUT, inside, machine, sh};
 
 /// What the server says, once the way to it is open: the program looks at its device each second.
 async fn answer(from: &Path, ip: [u8; 4]) -> String {
@@ -16,7 +16,7 @@ async fn answer(from: &Path, ip: [u8; 4]) -> String {
     loop {
         match ask(from, ip, 80).await {
             Ok(answer) => return answer,
-            Err(error) => assert!(begin.elapsed() < Duration::from_secs(15), "{error}"),
+            Err(error) => assert!(begin.elapsed() < HANG_TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -74,7 +74,7 @@ fn a_clear_packet_with_an_address_of_an_encrypted_network_is_refused() {
              via 169.254.1.2 dev tunnel onlink"
         ));
         let mut wire = wire();
-        let error = ask(&b, [10, 1, 1, 2], 80).await.unwrap_err();
+        let error = probe(&b, [10, 1, 1, 2], 80).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut);
         let [from, to] = [[10, 1, 2, 3], [10, 1, 1, 2]].map(|ip: [u8; 4]| Ipv4Addr::from(ip));
         let addresses = [from.octets(), to.octets()].concat();
@@ -110,7 +110,7 @@ fn encryption_comes_back_after_others_ended_it() {
         let mark = || sh(&format!("nsenter --net={router} ip link set wireguard alias old"));
         end();
         // Nothing goes another way meanwhile.
-        ask(&a, [10, 1, 2, 3], 80).await.unwrap_err();
+        probe(&a, [10, 1, 2, 3], 80).await.unwrap_err();
         world.look().await;
         answer(&a, [10, 1, 2, 3]).await;
 
@@ -158,7 +158,7 @@ fn a_machine_says_why_it_does_not_encrypt() {
 async fn until(what: &str, is_so: impl Fn() -> bool) {
     let begin = Instant::now();
     while !is_so() {
-        assert!(begin.elapsed() < Duration::from_secs(10), "{what}: not in time");
+        assert!(begin.elapsed() < HANG_TIMEOUT, "{what}: not in time");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

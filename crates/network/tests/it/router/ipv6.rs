@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
-use super::world::{World, ask, at, hold, refused, serve_at};
+use super::world::{World, ask, at, hold, probe, refused, serve_at};
 use crate::netns::{inside, machine, sh};
 
 async fn serve(netns: &Path) {
@@ -29,7 +29,7 @@ fn tasks_reach_each_other_and_services_by_ipv6_too() {
         // Nobody there, another network, nothing outside.
         refused(&a, ip([10, 1, 2, 99])).await;
         for elsewhere in [ip([10, 2, 2, 4]), "2001:db8::1".parse().unwrap()] {
-            let error = ask(&a, elsewhere, 80).await.unwrap_err();
+            let error = probe(&a, elsewhere, 80).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::NetworkUnreachable, "{elsewhere}");
         }
 
@@ -43,7 +43,7 @@ fn tasks_reach_each_other_and_services_by_ipv6_too() {
 
         // Whoever removes the rules stops it, and the next look brings it back.
         sh(&format!("nsenter --net={} nft flush ruleset", dir.join("r1").display()));
-        assert!(ask(&a, second, 80).await.is_err());
+        assert!(probe(&a, second, 80).await.is_err());
         world.look().await;
         ask(&a, second, 80).await.unwrap();
     });
@@ -64,7 +64,7 @@ fn a_task_cannot_have_the_ipv6_address_of_another() {
              ip route add {other}/128 via {gateway} dev eth0 onlink src {own}"
         );
         inside(&a, move || sh(&forge)).await;
-        assert!(ask(&a, other, 80).await.is_err());
+        assert!(probe(&a, other, 80).await.is_err());
     });
 }
 

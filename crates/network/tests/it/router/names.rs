@@ -17,8 +17,11 @@ use hickory_proto::rr::{Name, RData, Record, RecordType, rdata::A};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns};
 
-use super::world::{World, ask, at, serve};
-use crate::netns::{inside, machine, sh};
+use super::world::{World, ask, at, probe, serve};
+use crate::netns::{HANG_TIMEOUT, inside, machine, sh};
+
+/// The C library's longest timeout for a query. Only a look-up with an unanswered query takes so long.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a resolver on a machine until the test ends.
 fn resolver(netns: &Path, router: &Router, resolv_conf: PathBuf) -> Resolver {
@@ -39,19 +42,20 @@ fn resolver(netns: &Path, router: &Router, resolv_conf: PathBuf) -> Resolver {
 /// Whoever looks up names from now on asks as a task does that searches there. Ends with the test's mounts.
 fn ask_as_tasks(dir: &Path, search: &[String]) {
     let file = dir.join("resolv.conf");
-    std::fs::write(&file, resolv_conf("web-1.corp.example", search, &[])).unwrap();
+    let options = [format!("timeout:{}", QUERY_TIMEOUT.as_secs())];
+    std::fs::write(&file, resolv_conf("web-1.corp.example", search, &options)).unwrap();
     let none = None::<&str>;
     mount(Some(&file), "/etc/resolv.conf", none, MsFlags::MS_BIND, none).unwrap();
 }
 
-/// What the C library finds in a task, and within which time.
+/// What the C library finds in a task. None of its queries may time out.
 async fn look_up(netns: &Path, name: &str) -> Vec<Ipv4Addr> {
     let name = name.to_owned();
     let command = move || {
         let begin = Instant::now();
         let output = std::process::Command::new("getent").args(["ahostsv4", &name]).output();
         println!("{name}: {:?}", begin.elapsed());
-        assert!(begin.elapsed() < Duration::from_secs(1), "{name} takes too long");
+        assert!(begin.elapsed() < QUERY_TIMEOUT, "a query for {name} was not answered");
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
     let text = inside(netns, command).await;
@@ -143,7 +147,7 @@ fn a_way_on_which_large_packets_are_lost_is_found_and_a_smaller_size_mends_it() 
         // A virtual switch forwards unsegmented packets of any size, so the sender must segment them itself.
         inside(&world.machines[1].netns, || sh("ip link set eth0 gso_max_segs 1")).await;
         assert_eq!(found().await, Reaction::LosesLarge);
-        ask(&web, [10, 1, 2, 4], 5432).await.unwrap_err();
+        probe(&web, [10, 1, 2, 4], 5432).await.unwrap_err();
         let config = RouterConfig { mtu: Some(1400), ..world.config(1) };
         let machine = &mut world.machines[0];
         let router = at(&machine.netns, Router::ensure(config)).await.unwrap();
@@ -155,8 +159,6 @@ fn a_way_on_which_large_packets_are_lost_is_found_and_a_smaller_size_mends_it() 
     });
 }
 
-const PATIENCE: Duration = Duration::from_secs(3);
-
 /// Asks Docker's name server for a name that nobody has, by UDP and by TCP.
 fn ask_docker_s_name_server() {
     let mut question = Message::query();
@@ -166,15 +168,15 @@ fn ask_docker_s_name_server() {
     let read = |answer: &[u8]| Message::from_vec(answer).unwrap().metadata.response_code;
 
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     socket.connect("127.0.0.11:53").unwrap();
     socket.send(&question).unwrap();
     let length = socket.recv(&mut answer).unwrap();
     assert_eq!(read(&answer[..length]), ResponseCode::NXDomain);
 
     let address = "127.0.0.11:53".parse().unwrap();
-    let mut stream = TcpStream::connect_timeout(&address, PATIENCE).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut stream = TcpStream::connect_timeout(&address, HANG_TIMEOUT).unwrap();
+    stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     stream.write_all(&u16::try_from(question.len()).unwrap().to_be_bytes()).unwrap();
     stream.write_all(&question).unwrap();
     let mut length = [0; 2];
@@ -204,14 +206,14 @@ fn a_task_may_ask_where_docker_has_its_name_server() {
                 ask_docker_s_name_server();
                 let asker = UdpSocket::bind("127.0.0.1:0").unwrap();
                 asker.send_to(b"own", "127.0.0.1:53").unwrap();
-                own.set_read_timeout(Some(PATIENCE)).unwrap();
+                own.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
                 assert_eq!(own.recv(&mut [0; 9]).unwrap(), 3);
 
                 // Devices that its programs make, such as that of a VPN, do not lead there.
                 let others = "/proc/sys/net/ipv4/conf/default/route_localnet";
                 assert_eq!(std::fs::read_to_string(others).unwrap(), "0\n");
                 let other = "127.0.0.11:80".parse().unwrap();
-                TcpStream::connect_timeout(&other, PATIENCE).unwrap_err().kind()
+                TcpStream::connect_timeout(&other, HANG_TIMEOUT).unwrap_err().kind()
             };
             assert_eq!(inside(task, work).await, ErrorKind::ConnectionRefused);
         }

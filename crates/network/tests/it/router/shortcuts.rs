@@ -8,8 +8,8 @@ use std::time::Duration;
 use cluster_network::Router;
 use socket2::{Domain, Socket, Type};
 
-use super::world::{World, at, hold, is_alive, refused, serve};
-use crate::netns::{inside, machine, sh};
+use super::world::{World, at, hold, is_alive, is_dead, refused, serve};
+use crate::netns::{HANG_TIMEOUT, inside, machine, sh};
 
 /// How many packets left a machine's router by the short way.
 fn shortcuts(world: &World, machine: u8) -> u64 {
@@ -127,7 +127,7 @@ fn a_port_that_is_used_twice_breaks_neither_connection() {
                 socket.set_reuse_address(true).unwrap();
                 socket.bind(&SocketAddr::from(([0, 0, 0, 0], 40000)).into()).unwrap();
                 socket.connect(&SocketAddr::from((to, 80)).into()).unwrap();
-                socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+                socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
                 TcpStream::from(socket)
             })
         });
@@ -150,7 +150,7 @@ fn whoever_speaks_first_is_understood_behind_a_service_too() {
         for _ in 0..100 {
             let greeted = inside(&a, || {
                 let mut stream = TcpStream::connect((SERVICE, 25))?;
-                stream.set_read_timeout(Some(Duration::from_secs(1)))?;
+                stream.set_read_timeout(Some(HANG_TIMEOUT))?;
                 let mut greeting = [0; 9];
                 stream.read_exact(&mut greeting).map(|()| greeting)
             });
@@ -191,7 +191,7 @@ fn a_way_closes_with_its_task_and_its_node() {
         let mut other = hold(&a, [10, 1, 2, 4], 80).await;
         world.machines[1].tasks.remove("b");
         world.apply().await;
-        assert!(!is_alive(&mut stream), "its task is gone");
+        assert!(is_dead(&mut stream), "its task is gone");
         refused(&a, TASK).await;
         assert!(is_alive(&mut other), "its neighbour is there");
         drop(b);
@@ -199,7 +199,7 @@ fn a_way_closes_with_its_task_and_its_node() {
         let mut wanted = world.wanted(0);
         wanted.nodes.remove("n2");
         at(&world.machines[0].netns, world.machines[0].router.want(wanted)).await.unwrap();
-        assert!(!is_alive(&mut other));
+        assert!(is_dead(&mut other));
         refused(&a, [10, 1, 2, 4]).await;
     });
 }
@@ -220,16 +220,19 @@ fn datagrams_of_every_size_arrive() {
             let echoed = inside(&a, move || {
                 let socket = UdpSocket::bind("0.0.0.0:0")?;
                 socket.connect((to, 53))?;
-                socket.set_read_timeout(Some(Duration::from_secs(1)))?;
                 let mut lost = 0;
                 for size in [0, 1, 1000, 1422, 1423, 1472, 1473, 2000, 2900, 9000, 60000] {
                     let mut bytes = vec![0; 65536];
                     let length = loop {
+                        let may_be_lost = size > 1422 && lost < 1;
+                        let timeout =
+                            if may_be_lost { Duration::from_secs(1) } else { HANG_TIMEOUT };
+                        socket.set_read_timeout(Some(timeout))?;
                         socket.send(&vec![7; size])?;
                         match socket.recv(&mut bytes) {
                             // Each end loses the packet that tells it how large they may be.
                             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
-                            Err(_) if size > 1422 && lost < 1 => lost += 1,
+                            Err(_) if may_be_lost => lost += 1,
                             received => break received?,
                         }
                     };

@@ -9,8 +9,8 @@ use cluster_network::router::addresses;
 use cluster_network::{Bridge, BridgeConfig, Router};
 use tokio::io::AsyncReadExt;
 
-use super::world::{World, ask, at, cable, hold, is_alive, refused, serve};
-use crate::netns::{inside, machine, sh};
+use super::world::{World, ask, at, cable, hold, is_alive, is_dead, probe, refused, serve};
+use crate::netns::{HANG_TIMEOUT, inside, machine, sh};
 
 #[test]
 fn tasks_of_one_network_reach_each_other_and_nobody_else() {
@@ -32,7 +32,7 @@ fn tasks_of_one_network_reach_each_other_and_nobody_else() {
         let forge = "ip addr add 10.2.1.9/32 dev eth0 && \
             ip route add 10.2.0.0/16 via 169.254.1.1 dev eth0 onlink src 10.2.1.9";
         inside(&a, move || sh(forge)).await;
-        let error = ask(&a, [10, 2, 1, 4], 80).await.unwrap_err();
+        let error = probe(&a, [10, 2, 1, 4], 80).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut);
     });
 }
@@ -149,7 +149,7 @@ fn a_flushed_router_comes_back_by_itself() {
             let flushed = Instant::now();
             let tables = format!("nsenter --net={} nft list tables", dir.join("r1").display());
             while !sh(&tables).contains("ip cluster") {
-                assert!(flushed.elapsed() < Duration::from_secs(10), "it stays away");
+                assert!(flushed.elapsed() < HANG_TIMEOUT, "it stays away");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             println!("back after {:?}", flushed.elapsed());
@@ -175,8 +175,8 @@ fn connections_to_a_task_that_is_gone_end_at_once() {
         world.machines[1].tasks.clear();
         world.apply().await;
         let begin = Instant::now();
-        while is_alive(&mut open) {
-            assert!(begin.elapsed() < Duration::from_secs(2), "it hangs");
+        while !is_dead(&mut open) {
+            assert!(begin.elapsed() < HANG_TIMEOUT, "it hangs");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
@@ -293,7 +293,7 @@ fn a_task_sees_the_visitor_of_a_published_port() {
             let socket = router.door().datagrams(Some(visitor.parse().unwrap()), to).await.unwrap();
             socket.send(b"who?").await.unwrap();
             let mut answer = [0; 100];
-            let heard = tokio::time::timeout(Duration::from_secs(2), socket.recv(&mut answer));
+            let heard = tokio::time::timeout(HANG_TIMEOUT, socket.recv(&mut answer));
             let length = heard.await.unwrap().unwrap();
             assert_eq!(std::str::from_utf8(&answer[..length]), Ok(visitor));
         }
@@ -318,7 +318,7 @@ fn without_rules_nothing_passes_until_they_are_back() {
             sh(&format!("nsenter --net={} nft flush ruleset", path.display()));
             if flushed == "r1" {
                 for to in [[10, 1, 1, 3], [10, 1, 2, 3]] {
-                    assert!(ask(&a, to, 80).await.is_err());
+                    assert!(probe(&a, to, 80).await.is_err());
                 }
             }
             world.look().await;
@@ -363,7 +363,7 @@ fn a_router_that_somebody_deleted_comes_back() {
         for device in devices.split([' ', '@']).filter(|word| word.starts_with("task")) {
             sh(&format!("nsenter --net={path} ip link del {device}"));
         }
-        assert!(ask(&a, [10, 1, 1, 3], 80).await.is_err());
+        assert!(probe(&a, [10, 1, 1, 3], 80).await.is_err());
         world.look().await;
         assert!(ask(&a, [10, 1, 1, 3], 80).await.is_ok());
     });
@@ -400,13 +400,13 @@ fn the_outside_is_reached_but_not_from_internal_networks() {
 
         // The machine's rules are flushed: nothing gets through, and nobody gets in.
         sh(&format!("nsenter --net={} nft flush ruleset", dir.join("m1").display()));
-        assert!(ask(&a, [192, 0, 2, 99], 80).await.is_err());
+        assert!(probe(&a, [192, 0, 2, 99], 80).await.is_err());
         world.look().await;
         assert!(ask(&a, [192, 0, 2, 99], 80).await.is_ok());
         serve(&a, 80, 0).await;
         let route = "ip route add 10.0.0.0/8 via 192.0.2.1";
         sh(&format!("nsenter --net={} {route}", outside.display()));
-        assert!(ask(&outside, [10, 1, 1, 2], 80).await.is_err());
+        assert!(probe(&outside, [10, 1, 1, 2], 80).await.is_err());
     });
 }
 

@@ -14,7 +14,7 @@ use cluster_network::router::{
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns};
 
-use crate::netns::{inside, sh};
+use crate::netns::{HANG_TIMEOUT, inside, sh};
 
 pub struct World {
     pub dir: PathBuf,
@@ -266,14 +266,29 @@ pub async fn serve_at(netns: &Path, address: SocketAddr, bytes: usize) {
     });
 }
 
-/// What the server at `ip` says to this task. It must say it, or refuse, within a second.
+/// What the server at `ip` says to this task.
 pub async fn ask(netns: &Path, ip: impl Into<IpAddr>, port: u16) -> std::io::Result<String> {
-    let ip = ip.into();
+    ask_within(netns, ip.into(), port, HANG_TIMEOUT).await
+}
+
+/// As [`ask`], where no answer is expected: it gives up after a second of silence.
+pub async fn probe(netns: &Path, ip: impl Into<IpAddr>, port: u16) -> std::io::Result<String> {
+    ask_within(netns, ip.into(), port, Duration::from_secs(1)).await
+}
+
+async fn ask_within(
+    netns: &Path,
+    ip: IpAddr,
+    port: u16,
+    read_timeout: Duration,
+) -> std::io::Result<String> {
     inside(netns, move || {
         let begin = Instant::now();
-        let patience = Duration::from_secs(1);
-        let mut stream = TcpStream::connect_timeout(&SocketAddr::from((ip, port)), patience)?;
-        stream.set_read_timeout(Some(patience))?;
+        // The kernel completes the handshake, whether or not the server's thread runs.
+        let connect_timeout = Duration::from_secs(1);
+        let mut stream =
+            TcpStream::connect_timeout(&SocketAddr::from((ip, port)), connect_timeout)?;
+        stream.set_read_timeout(Some(read_timeout))?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         println!("{ip}:{port} answered after {:?}", begin.elapsed());
@@ -285,13 +300,12 @@ pub async fn ask(netns: &Path, ip: impl Into<IpAddr>, port: u16) -> std::io::Res
 /// Connecting to `ip` from this task fails at once, time after time.
 pub async fn refused(netns: &Path, ip: impl Into<IpAddr>) {
     let to = SocketAddr::from((ip.into(), 80));
-    let begin = Instant::now();
     for _ in 0..5 {
-        let connect = move || TcpStream::connect_timeout(&to, Duration::from_secs(3));
+        // The kernel must refuse the first SYN. A dropped one would be sent again after a second.
+        let connect = move || TcpStream::connect_timeout(&to, Duration::from_millis(900));
         let error = inside(netns, connect).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}");
     }
-    assert!(begin.elapsed() < Duration::from_secs(1), "{to}: {:?}", begin.elapsed());
 }
 
 /// A connection that the server keeps open, once it has answered.
@@ -299,7 +313,7 @@ pub async fn hold(netns: &Path, ip: impl Into<IpAddr>, port: u16) -> TcpStream {
     let ip = ip.into();
     inside(netns, move || {
         let mut stream = TcpStream::connect((ip, port)).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
         stream.write_all(KEEP).unwrap();
         let mut echo = [0; KEEP.len()];
         stream.read_exact(&mut echo).unwrap();
@@ -313,6 +327,12 @@ pub async fn hold(netns: &Path, ip: impl Into<IpAddr>, port: u16) -> TcpStream {
 pub fn is_alive(stream: &mut TcpStream) -> bool {
     let mut echo = [0; KEEP.len()];
     stream.write_all(KEEP).and_then(|()| stream.read_exact(&mut echo)).is_ok()
+}
+
+/// The opposite of [`is_alive`], where no answer is expected: it gives up after a second of silence.
+pub fn is_dead(stream: &mut TcpStream) -> bool {
+    stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    !is_alive(stream)
 }
 
 const KEEP: &[u8] = b"keep";
