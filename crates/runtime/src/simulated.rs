@@ -12,7 +12,7 @@ pub use script::Script;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -47,6 +47,9 @@ struct Inner {
     containers: Mutex<BTreeMap<ContainerId, Arc<Container>>>,
     events: broadcast::Sender<Event>,
     creates: AtomicU64,
+    /// Each call of `start` holds a clone while it is in progress.
+    start_token: Arc<()>,
+    peak_starts: AtomicUsize,
     /// Events told so far.
     changes: AtomicU64,
     /// Answers to execs, by their first word.
@@ -73,6 +76,8 @@ impl SimulatedRuntime {
                 containers: Mutex::default(),
                 events,
                 creates: AtomicU64::new(0),
+                start_token: Arc::new(()),
+                peak_starts: AtomicUsize::new(0),
                 changes: AtomicU64::new(0),
                 execs: Mutex::default(),
             }),
@@ -92,6 +97,11 @@ impl SimulatedRuntime {
     /// Counts what became of containers: as long as it stays the same, so does the list of them.
     pub fn changes(&self) -> u64 {
         self.inner.changes.load(Ordering::Relaxed)
+    }
+
+    /// The largest number of calls of `start` that were in progress at the same time.
+    pub fn peak_concurrent_starts(&self) -> usize {
+        self.inner.peak_starts.load(Ordering::Relaxed)
     }
 
     /// Ends a running container as if it had done so itself; `false` if it does not run.
@@ -209,6 +219,8 @@ impl Runtime for SimulatedRuntime {
 
     async fn start(&self, id: &ContainerId) -> Result<Started> {
         let container = self.inner.get(id)?;
+        let token = Arc::clone(&self.inner.start_token);
+        self.inner.peak_starts.fetch_max(Arc::strong_count(&token) - 1, Ordering::Relaxed);
         let script = self.inner.script();
         if container.life().state == State::Created && !script.start_time.is_zero() {
             tokio::time::sleep(script.start_time).await;

@@ -8,7 +8,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Says;
 use cluster_pb::dispatcher::v1::worker_message::Item as Told;
 use cluster_pb::types::v1 as types;
-use cluster_runtime::{Runtime, State};
+use cluster_runtime::{Runtime, Script, State};
 use cluster_wire::held::{self, HeldTask};
 
 use crate::manager::{Manager, SOON};
@@ -337,12 +337,15 @@ async fn endpoints_reach_the_balancers_and_are_acknowledged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fifty_tasks_start_together() {
     let (mut manager, mut site) = begin().await;
+    // Starts that take no time would not overlap.
+    site.runtime.set_script(Script { start_time: Duration::from_millis(200), ..Script::default() });
     let scope = site.start(&[manager.address()]).await;
     let (mut session, _) = manager.session().await;
     session.assign(10, true, (1..=50).map(|number| task(number, "running")).collect()).await;
     for number in 1..=50 {
         session.recorded(&id(number), "running").await;
     }
+    assert!(site.runtime.peak_concurrent_starts() > 1, "the tasks started one after the other");
     site.stop(scope).await;
 }
 
