@@ -67,8 +67,8 @@ mod tests {
             [(Sent::SIGTERM, Signal::Terminate), (Sent::SIGINT, Signal::Interrupt)]
         {
             raise(sent).unwrap();
-            let wait = std::time::Duration::from_secs(10);
-            let got = tokio::time::timeout(wait, signals.recv()).await.unwrap();
+            let hang_timeout = std::time::Duration::from_secs(60);
+            let got = tokio::time::timeout(hang_timeout, signals.recv()).await.unwrap();
             assert_eq!(got, expected);
         }
     }

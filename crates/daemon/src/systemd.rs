@@ -81,7 +81,8 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(20);
+    /// Only stops a test that hangs.
+    const HANG_TIMEOUT: Duration = Duration::from_secs(60);
     /// Names the part that a copy of this test program plays.
     const PART: &str = "CLUSTER_TEST_PART";
     const NAME: &str = "systemd::tests::the_service_manager_hears_everything_in_order";
@@ -131,7 +132,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify.sock");
         let socket = UnixDatagram::bind(&path).unwrap();
-        socket.set_read_timeout(Some(SOON)).unwrap();
+        socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
         let mut child = copy(Some(&path)).spawn().unwrap();
         let heard = || {
             let mut bytes = [0; 256];

@@ -275,22 +275,25 @@ mod tests {
 
     type Dialling = AbortOnDropHandle<Result<ClientStream, ConnectError>>;
 
-    const SOON: Duration = Duration::from_secs(10);
+    /// Only stops a test that hangs.
+    const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn identity(ca: &Ca, role: Role, node_id: &str) -> TlsIdentity {
         let (node_id, cluster_id) = (node_id.to_owned(), ca.cluster_id().to_owned());
         let subject = Subject { role, node_id, cluster_id };
-        TlsIdentity::new(ca.issue(&subject, now_unix(), SOON * 60).unwrap()).unwrap()
+        TlsIdentity::new(ca.issue(&subject, now_unix(), HANG_TIMEOUT * 60).unwrap()).unwrap()
     }
 
     /// Nothing answers here but the handshake, so it ends only when it is turned away.
     fn dial(client: TlsClient, address: &str) -> Dialling {
         let address = address.to_owned();
-        AbortOnDropHandle::new(tokio::spawn(async move { client.dial(&address, SOON * 2).await }))
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            client.dial(&address, HANG_TIMEOUT * 2).await
+        }))
     }
 
     async fn came(door: &mut mpsc::Receiver<TlsConn>) -> (Option<Role>, TlsConn) {
-        let connection = timeout(SOON, door.recv()).await.unwrap().unwrap();
+        let connection = timeout(HANG_TIMEOUT, door.recv()).await.unwrap().unwrap();
         (connection.info().peer.as_ref().map(|peer| peer.role), connection)
     }
 
@@ -322,7 +325,8 @@ mod tests {
         let (role, first) = came(&mut users).await;
         assert_eq!(role, Some(Role::Admin));
         // One too many is closed, and keeps nobody else out.
-        let second = timeout(SOON, dial(member(Role::Admin, "a2"), &address)).await.unwrap();
+        let second =
+            timeout(HANG_TIMEOUT, dial(member(Role::Admin, "a2"), &address)).await.unwrap();
         assert!(second.unwrap().is_err());
         let _worker = dial(member(Role::Worker, "w1"), &address);
         assert_eq!(came(&mut workers).await.0, Some(Role::Worker));
@@ -332,7 +336,8 @@ mod tests {
         let (role, held) = came(&mut users).await;
         assert_eq!(role, None);
         // So is a node that was removed, and the strangers' place is taken.
-        let removed = timeout(SOON, dial(member(Role::Worker, "removed"), &address)).await.unwrap();
+        let removed =
+            timeout(HANG_TIMEOUT, dial(member(Role::Worker, "removed"), &address)).await.unwrap();
         assert!(removed.unwrap().is_err());
         assert!(users.try_recv().is_err());
         assert!(workers.try_recv().is_err() && managers.try_recv().is_err());
@@ -343,7 +348,7 @@ mod tests {
         assert_eq!(role, Some(Role::Admin));
         // One that is open ends with the user.
         revoke.send_replace(7);
-        let ended = timeout(SOON, async {
+        let ended = timeout(HANG_TIMEOUT, async {
             let mut bytes = [0; 1024];
             while third.read(&mut bytes).await.is_ok_and(|read| read > 0) {}
         });
@@ -360,12 +365,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let _silent = dial(TlsClient::anonymous(&own).unwrap(), &address);
-        let (socket, addr) = timeout(SOON, listener.accept()).await.unwrap().unwrap();
+        let (socket, addr) = timeout(HANG_TIMEOUT, listener.accept()).await.unwrap().unwrap();
         let server = TlsServer::new(&own, Protocol::Grpc);
-        let connection = timeout(SOON, server.accept(socket, addr)).await.unwrap().unwrap();
+        let connection = timeout(HANG_TIMEOUT, server.accept(socket, addr)).await.unwrap().unwrap();
         let mut connection = connection.breaking_after(Duration::from_millis(20));
         // Its preface may be there; after that it sends nothing.
-        let ended = timeout(SOON, async {
+        let ended = timeout(HANG_TIMEOUT, async {
             let mut bytes = [0; 1024];
             loop {
                 if let Err(error) = connection.read(&mut bytes).await {

@@ -183,10 +183,10 @@ fn wait(start: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), Stor
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
-    use crate::tests::fixture::{CLUSTER, Group, connector, fingerprint, within, write};
+    use crate::tests::fixture::{
+        CLUSTER, Group, HANG_TIMEOUT, connector, fingerprint, within, write,
+    };
     use crate::{RaftConfig, RaftNode};
 
     /// What a manager had is read from its folder, and a new one with another id goes on from it.
@@ -226,7 +226,7 @@ mod tests {
         let config = RaftConfig::new(fresh, CLUSTER, NodeId(50), address);
         let node = RaftNode::start(config, connector()).await.unwrap();
         let leads = || node.leadership().borrow().this_node_leads_and_caught_up.then_some(());
-        within(Duration::from_secs(10), leads).await.expect("it leads alone");
+        within(HANG_TIMEOUT, leads).await.expect("it leads alone");
         assert!(node.leadership().borrow().term > begins.term);
         let done = node.propose(write(3000)).await.unwrap();
         assert!(done.index > begins.index);

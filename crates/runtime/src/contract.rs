@@ -31,8 +31,8 @@ pub use bench::{Bench, EmbeddedBench, SimulatedBench};
 
 use crate::observe::Caps;
 
-/// Longest wait for anything.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// Longest wait for anything. It only stops a case that hangs.
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// One case.
 pub struct Case {
@@ -85,7 +85,7 @@ pub async fn check_tests(tests: &[&str], bench: Arc<dyn Bench>) {
 pub async fn run_case(name: &str, bench: Arc<dyn Bench>) {
     let case =
         cases().into_iter().find(|case| case.name == name).expect("there is a case of this name");
-    let bounded = tokio::time::timeout(PATIENCE * 4, (case.run)(bench.clone()));
+    let bounded = tokio::time::timeout(PATIENCE * 2, (case.run)(bench.clone()));
     let outcome = std::panic::AssertUnwindSafe(bounded).catch_unwind().await;
     bench.clear().await;
     match outcome {

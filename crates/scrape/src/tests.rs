@@ -20,7 +20,8 @@ use crate::port::CONNECTIONS_MAX;
 use crate::{Accepted, Access, Page, Pages, serve};
 
 const TEXT: &str = "demo_up 1\n";
-const SOON: Duration = Duration::from_secs(20);
+/// Only stops a test that hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Demo;
 
@@ -84,7 +85,7 @@ impl Node {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(SOON, waiting).await.expect("the port follows the tokens");
+        tokio::time::timeout(HANG_TIMEOUT, waiting).await.expect("the port follows the tokens");
     }
 
     /// Head and body of the response, for a client that trusts the metrics CA alone.
@@ -192,7 +193,7 @@ async fn silent_connections_give_way() {
         silent.push(TcpStream::connect(node.address).await.unwrap());
     }
     assert_eq!(node.status("GET /metrics", "Bearer right").await, 200);
-    // Well before its time would be over.
-    let oldest = tokio::time::timeout(Duration::from_secs(2), silent[0].read(&mut [0])).await;
-    assert_eq!(oldest.unwrap().unwrap(), 0);
+    // It was closed before that request was served. The socket is non-blocking, so this does not wait for its timeout.
+    let oldest = silent.remove(0).into_std().unwrap();
+    assert_eq!(oldest.peek(&mut [0]).unwrap(), 0);
 }

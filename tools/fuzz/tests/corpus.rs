@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_fuzz::{Bounded, TARGETS, Target};
 
 #[global_allocator]
 static ALLOCATOR: Bounded = Bounded;
 
-/// An input for which a target takes longer is refused like one that makes it panic; on a busy
-/// machine they take some milliseconds.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// An input for which a target needs more CPU time is refused like one that makes it panic. They
+/// need some milliseconds.
+const CPU_TIME_MAX: Duration = Duration::from_secs(10);
 /// A kept input is small.
 const BYTES_MAX: u64 = 64 << 10;
 
@@ -29,6 +29,16 @@ fn inputs(target: &Target) -> Vec<PathBuf> {
     paths
 }
 
+/// User and system time of this thread. Unlike wall time, it does not grow with the machine's load.
+fn thread_cpu_time() -> Duration {
+    let stat = fs::read_to_string("/proc/thread-self/stat").expect("the thread's status");
+    let (_, fields) = stat.rsplit_once(") ").expect("the end of the thread's name");
+    // These are `utime` and `stime`, in ticks of 10 ms.
+    let times = fields.split(' ').skip(11).take(2);
+    let ticks: u64 = times.map(|field| field.parse::<u64>().expect("a number")).sum();
+    Duration::from_millis(ticks * 10)
+}
+
 fn replay(target: &Target) {
     let inputs = inputs(target);
     assert!(!inputs.is_empty(), "{} has no inputs", target.name);
@@ -37,9 +47,10 @@ fn replay(target: &Target) {
         // The last line before a panic says which input it was.
         println!("{}", path.display());
         assert!(bytes.len() as u64 <= BYTES_MAX, "{} is too large to keep", path.display());
-        let begin = Instant::now();
+        let before = thread_cpu_time();
         (target.run)(&bytes);
-        assert!(begin.elapsed() < PATIENCE, "{}: {:?}", path.display(), begin.elapsed());
+        let used = thread_cpu_time() - before;
+        assert!(used < CPU_TIME_MAX, "{}: {used:?} of CPU time", path.display());
     }
 }
 

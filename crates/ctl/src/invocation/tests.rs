@@ -1,7 +1,7 @@
 //! Connections to managers, as users of the command line see them.
 
 use std::net::{SocketAddr, TcpListener};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_identity::{Ca, Context, Role, Subject, now_unix};
 use cluster_pb::control::v1::{NodeImages, StoredImage, Volume, VolumePart};
@@ -58,13 +58,16 @@ fn a_manager_that_starts_is_waited_for() {
 #[test]
 fn a_silent_machine_costs_little() {
     let ca = ca("c1");
-    // Accepts in the kernel and says nothing, as a frozen manager does.
-    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    // They accept in the kernel and say nothing, as frozen managers do. Dialled one after the other, for 3 s each, they
+    // would use up the whole timeout.
+    let frozen: Vec<TcpListener> =
+        (0..21).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let manager = FakeManager::start(&ca, Script::default());
-    let begin = Instant::now();
-    let ran = info(&to(&ca, &[frozen.local_addr().unwrap(), manager.address]));
+    let mut addresses: Vec<SocketAddr> =
+        frozen.iter().map(|listener| listener.local_addr().unwrap()).collect();
+    addresses.push(manager.address);
+    let ran = clusterctl(&to(&ca, &addresses), &["--timeout", "60s", "cluster", "info", "--quiet"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
-    assert!(begin.elapsed() < Duration::from_secs(2), "{:?}", begin.elapsed());
 }
 
 #[test]
@@ -102,11 +105,9 @@ fn time_runs_out_in_silence() {
     let ca = ca("c1");
     let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
     let context = to(&ca, &[frozen.local_addr().unwrap()]);
-    let begin = Instant::now();
     let ran = clusterctl(&context, &["--timeout", "300ms", "cluster", "info"]);
     assert_eq!(ran.code, 3, "{}", ran.err);
-    assert!(ran.err.contains("did not answer"), "{}", ran.err);
-    assert!(begin.elapsed() < Duration::from_secs(3));
+    assert!(ran.err.contains("did not answer within 300ms"), "{}", ran.err);
 }
 
 #[test]

@@ -5,10 +5,11 @@ use tokio::sync::oneshot;
 
 use super::*;
 
-const SOON: Duration = Duration::from_secs(10);
+/// Only stops a test that hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn soon<T>(wait: impl Future<Output = T>) -> T {
-    tokio::time::timeout(SOON, wait).await.expect("nothing happened in time")
+    tokio::time::timeout(HANG_TIMEOUT, wait).await.expect("nothing happened in time")
 }
 
 /// Completes its receiver when the task that holds it is gone.
@@ -32,7 +33,7 @@ async fn drain_waits_for_every_task_of_the_tree() {
     });
     assert_eq!(root.running(), ["forever", "forever-too"]);
     assert_eq!(child.running(), ["forever-too"]);
-    soon(root.drain(SOON)).await.unwrap();
+    soon(root.drain(HANG_TIMEOUT)).await.unwrap();
     assert!(root.running().is_empty() && child.running().is_empty());
     assert!(soon(gone).await.is_err());
     soon(child.cancelled()).await;
@@ -52,7 +53,7 @@ async fn dropping_a_child_ends_its_tasks_and_leaves_the_others() {
     soon(gone).await.unwrap_err();
     assert!(!root.token().is_cancelled());
     assert!(root.running().contains(&"in-root"));
-    soon(root.drain(SOON)).await.unwrap();
+    soon(root.drain(HANG_TIMEOUT)).await.unwrap();
 }
 
 #[tokio::test]
@@ -75,7 +76,7 @@ async fn a_shutdown_failure_reaches_the_root_with_its_causes() {
     );
     // Asking again, later and elsewhere, gives the same first failure.
     child.spawn("second", OnError::Shutdown, async { bail!("consequence") });
-    soon(root.drain(SOON)).await.unwrap();
+    soon(root.drain(HANG_TIMEOUT)).await.unwrap();
     assert_eq!(soon(child.failed()).await.kind, "storage");
 }
 
@@ -125,7 +126,7 @@ async fn restarting_runs_until_success_through_errors_and_panics() {
     });
     soon(seen).await.unwrap();
     assert_eq!(runs.load(Ordering::SeqCst), 5);
-    soon(root.drain(SOON)).await.unwrap();
+    soon(root.drain(HANG_TIMEOUT)).await.unwrap();
     assert_eq!(runs.load(Ordering::SeqCst), 5);
 }
 
@@ -145,7 +146,7 @@ async fn cancelling_ends_a_restarting_task_while_it_waits() {
         }
     });
     soon(told).await.unwrap();
-    soon(root.drain(SOON)).await.unwrap();
+    soon(root.drain(HANG_TIMEOUT)).await.unwrap();
 }
 
 #[tokio::test]
@@ -157,7 +158,7 @@ async fn a_cooperative_task_finishes_its_work_after_the_cancel() {
         tokio::task::yield_now().await;
         let _ = tell.send("flushed");
     });
-    soon(root.drain(SOON)).await.unwrap();
+    soon(root.drain(HANG_TIMEOUT)).await.unwrap();
     assert_eq!(soon(told).await.unwrap(), "flushed");
 }
 
@@ -177,7 +178,7 @@ async fn drain_names_and_aborts_what_does_not_end() {
 #[tokio::test]
 async fn an_ended_scope_starts_nothing() {
     let root = Scope::root("test");
-    soon(root.drain(SOON)).await.unwrap();
+    soon(root.drain(HANG_TIMEOUT)).await.unwrap();
     let (held, gone) = tripwire();
     root.spawn("late", OnError::Shutdown, async move {
         let _held = held;
@@ -206,6 +207,6 @@ async fn many_short_tasks_leave_no_trace() {
         }
     })
     .await;
-    soon(root.drain(SOON)).await.unwrap();
+    soon(root.drain(HANG_TIMEOUT)).await.unwrap();
     assert!(root.running().is_empty());
 }

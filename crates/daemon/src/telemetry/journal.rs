@@ -156,7 +156,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("journal");
         let journald = UnixDatagram::bind(&path).unwrap();
-        journald.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let hang_timeout = Duration::from_secs(60);
+        journald.set_read_timeout(Some(hang_timeout)).unwrap();
         let journal = Journal::connect(&path).unwrap();
         let subscriber = tracing_subscriber::registry().with(journal);
         tracing::subscriber::with_default(subscriber, log);

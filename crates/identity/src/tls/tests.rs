@@ -18,10 +18,11 @@ use tower::ServiceExt;
 use crate::tls::server::serve_bounded;
 use crate::{Identity, PeerInfo, Protocol, TlsIdentity, TlsServer};
 
-const SOON: Duration = Duration::from_secs(10);
+/// Only stops a test that hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn soon<T>(wait: impl Future<Output = T>) -> T {
-    tokio::time::timeout(SOON, wait).await.expect("nothing happened in time")
+    tokio::time::timeout(HANG_TIMEOUT, wait).await.expect("nothing happened in time")
 }
 
 fn tls(identity: Identity) -> TlsIdentity {

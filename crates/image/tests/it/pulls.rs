@@ -1,6 +1,6 @@
 //! Pulls from registries that misbehave, and pulls at the same time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_image::{
     Error, Image, Keep, Phase, Platform, Progress, PullPolicy, Reference, RegistryOptions,
@@ -11,6 +11,9 @@ use tokio::sync::watch;
 use crate::fixture::{
     Fresh, Tar, TestImage, docker_archive, gzip, index, oci_archive, other_platform, reference,
 };
+
+/// Only stops a test that hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn sample() -> TestImage {
     let noise: Vec<u8> = (0..200_000u32).map(|i| (i.wrapping_mul(i) >> 7) as u8).collect();
@@ -30,6 +33,15 @@ fn quick() -> RegistryOptions {
 async fn pull(fresh: &Fresh, name: &Reference) -> Result<Image, Error> {
     let policy = PullPolicy::Missing;
     fresh.store.ensure(name, policy, &quick(), None, None).await
+}
+
+/// A pull whose own timeouts never fire, so that its end does not depend on them.
+async fn pull_without_timeouts(fresh: &Fresh, name: &Reference) -> Result<Image, Error> {
+    let hour = Duration::from_secs(3600);
+    let options =
+        RegistryOptions { connect_timeout: hour, read_timeout: hour, ..RegistryOptions::default() };
+    let pulling = fresh.store.ensure(name, PullPolicy::Missing, &options, None, None);
+    tokio::time::timeout(HANG_TIMEOUT, pulling).await.expect("the pull hangs")
 }
 
 /// One without habits and images.
@@ -127,27 +139,27 @@ async fn many_at_once_share_one_pull_and_one_failure() {
     let (registry, fresh, image) = (plain(), Fresh::new(), sample());
     serve(&registry, &image);
     let name = web(&registry);
-    let all = futures::future::join_all((0..8).map(|_| pull(&fresh, &name))).await;
+    let all = futures::future::join_all((0..8).map(|_| pull_without_timeouts(&fresh, &name))).await;
     assert!(all.iter().all(Result::is_ok), "{all:?}");
     let blobs = image.blobs().count();
     assert_eq!(registry.asked("/blobs/").len(), blobs);
 
     registry.reply("/v2/silent/manifests/1", Reply::Silence);
     let silent = reference(&format!("{}/silent:1", registry.address));
-    let start = Instant::now();
     let all = futures::future::join_all((0..8).map(|_| pull(&fresh, &silent))).await;
     assert!(all.iter().all(|r| matches!(r, Err(Error::RegistryUnreachable { .. }))), "{all:?}");
-    let one_after_the_other = Duration::from_secs(2) * 8;
-    assert!(start.elapsed() < one_after_the_other, "{:?}", start.elapsed());
+    let requests = registry.asked("/silent/manifests/").len();
+    assert!(requests < 8, "the callers did not share a pull: {requests} requests");
 
     // However many wait for it, others get theirs.
-    let waiting = futures::future::join_all((0..100).map(|_| pull(&fresh, &silent)));
+    let waiting =
+        futures::future::join_all((0..100).map(|_| pull_without_timeouts(&fresh, &silent)));
     registry.offer("other:1", &image.manifest, image.blobs().map(Vec::as_slice));
     let other = reference(&format!("{}/other:1", registry.address));
     tokio::select! {
         biased;
         _ = waiting => panic!("the silent one came first"),
-        pulled = pull(&fresh, &other) => drop(pulled.unwrap()),
+        pulled = pull_without_timeouts(&fresh, &other) => drop(pulled.unwrap()),
     }
 }
 
@@ -263,13 +275,12 @@ async fn nobody_there_is_told_quickly_and_with_advice() {
     let port = listener.local_addr().unwrap().port();
     drop(listener);
     let name = format!("127.0.0.1:{port}/web:1");
-    let start = Instant::now();
-    let error = pull(&fresh, &reference(&name)).await.unwrap_err();
+    let error = pull_without_timeouts(&fresh, &reference(&name)).await.unwrap_err();
     let text = error.to_string();
     assert!(matches!(error, Error::RegistryUnreachable { .. }), "{text}");
     assert!(text.contains(&name) && text.contains("image load"), "{text}");
     assert!(!error.is_permanent());
-    assert!(start.elapsed() < Duration::from_secs(5));
+    assert!(text.contains("refused"), "{text}");
     // No label may have 64 characters, so the resolver refuses without asking.
     let name = format!("{}.invalid/web:1", "a".repeat(64));
     let error = pull(&fresh, &reference(&name)).await.unwrap_err();

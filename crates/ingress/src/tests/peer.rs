@@ -8,7 +8,8 @@ use crate::Connection;
 
 /// Fails the test instead of hanging.
 pub async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), future).await.expect("waited in vain")
+    let hang_timeout = Duration::from_secs(60);
+    tokio::time::timeout(hang_timeout, future).await.expect("waited in vain")
 }
 
 pub async fn until(mut holds: impl FnMut() -> bool) {

@@ -34,7 +34,12 @@ async fn a_request_waits_for_the_next_task() {
 
 #[tokio::test]
 async fn waiting_has_bounds() {
-    let mut world = World::limited(|limits| limits.waiting_requests = 1).await;
+    let mut world = World::limited(|limits| {
+        limits.waiting_requests = 1;
+        // A request that waits to the end is not answered in this test.
+        limits.wait = Duration::from_secs(3600);
+    })
+    .await;
     world.change_service("new", |service| service.routes = vec![route("new.test")]);
     let response = world.get("new.test", "/").await;
     assert_eq!(
@@ -48,11 +53,9 @@ async fn waiting_has_bounds() {
     let mut first = world.client().await;
     first.send(GET).await;
     until(|| !world.ingress.under_way().is_empty()).await;
-    let began = Instant::now();
     assert_eq!(world.ask(GET).await.outcome(), "503 no-ready-task");
     world.change(|config| config.services.clear());
     assert_eq!(first.message().await.outcome(), "503 no-ready-task");
-    assert!(began.elapsed() < Duration::from_secs(9), "neither has waited to the end");
 }
 
 #[tokio::test]

@@ -16,6 +16,8 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
 const HELPER: &str = env!("CARGO_BIN_EXE_cluster-lab-helper");
+/// Only stops a test that hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A lab of one manager and two workers that is removed with the value, also on a panic.
 struct Fixture {
@@ -53,15 +55,7 @@ impl Fixture {
         );
         let mut options = LabOptions::new(name, bin);
         options.base = folder.path().join("labs");
-        (
-            LabOptions {
-                managers: 1,
-                workers: 2,
-                ready_within: Duration::from_secs(20),
-                ..options
-            },
-            folder,
-        )
+        (LabOptions { managers: 1, workers: 2, ready_within: HANG_TIMEOUT, ..options }, folder)
     }
 
     fn up(name: &str) -> Self {
@@ -85,9 +79,9 @@ impl Fixture {
     }
 
     fn eventually(&self, what: &str, condition: impl Fn() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + HANG_TIMEOUT;
         while !condition() {
-            assert!(Instant::now() < deadline, "not within 10 s: {what}");
+            assert!(Instant::now() < deadline, "not within {HANG_TIMEOUT:?}: {what}");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -341,9 +335,11 @@ fn a_link_can_be_slow_lossy_and_one_sided() {
     assert_eq!(fixture.state_of("worker-1"), NodeState::Degraded);
     let slow = took("10.77.0.21:80");
     assert!(slow >= Duration::from_millis(240), "{slow:?}");
+    // No probe outlasts this delay, so an answer proves that it is gone.
+    lab.shape("worker-1", Link { delay_ms: 1000, ..Link::default() }).unwrap();
     lab.heal("worker-1").unwrap();
-    let quick = took("10.77.0.21:80");
-    assert!(quick < Duration::from_millis(200), "{quick:?}");
+    fixture
+        .eventually("the delay is gone", || fixture.answers("client", "10.77.0.21:80", "worker-1"));
     assert_eq!(fixture.state_of("worker-1"), NodeState::Running);
 
     // Nothing of what it sends to the client arrives; its neighbour hears it.

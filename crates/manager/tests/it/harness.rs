@@ -28,8 +28,8 @@ use tonic::{Response, Status};
 
 pub use worker::{Known, Session, Worker};
 
-/// Longest wait for anything that must come.
-pub const PATIENCE: Duration = Duration::from_secs(15);
+/// Only stops a test that hangs.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 pub const LEASE: Duration = Duration::from_millis(1500);
 
 pub struct Manager {
@@ -189,11 +189,6 @@ impl Cluster {
         cluster
     }
 
-    /// Managers had less time than work, so losses may be noticed later.
-    pub fn was_busy(&self) -> bool {
-        self.managers.iter().any(|manager| manager.told().contains("cannot keep up"))
-    }
-
     /// Starts one more manager, on the folder of its name beside the others.
     pub fn start(&mut self, name: &str, args: &[&str]) {
         self.managers.push(Manager::start(self.dir.path(), name, args));
@@ -336,7 +331,7 @@ pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) 
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(begun.elapsed() < PATIENCE, "waited in vain for {what}");
+        assert!(begun.elapsed() < HANG_TIMEOUT, "waited in vain for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -1,6 +1,6 @@
 //! What workers measure, through any manager.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_model::understanding::KNOWS_MONITORING;
 use cluster_model::{ServiceId, TaskId};
@@ -9,7 +9,7 @@ use cluster_pb::dispatcher::v1::worker_message::Item as Said;
 use cluster_pb::dispatcher::v1::{Usage, UsageSum};
 use nix::sys::signal::Signal;
 
-use crate::harness::{Cluster, eventually};
+use crate::harness::{Cluster, HANG_TIMEOUT, eventually};
 
 fn sum(id: u64, memory_bytes: u64) -> UsageSum {
     UsageSum { id, count: 1, in_use: Some(InUse { memory_bytes, ..Default::default() }) }
@@ -66,9 +66,9 @@ async fn sums_come_from_all_managers_count_once_and_outlast_a_hung_manager() {
     assert!(shows(&cluster, 0, (Some(320), 0)).await.is_empty());
     // But this one; and with it the majority is gone.
     cluster.managers[2].signal(Signal::SIGSTOP);
-    let begun = Instant::now();
-    let GetUsageResponse { services, notices, .. } = ask(&cluster, 0, "").await;
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    // The stopped managers never continue, so any answer proves that they are not waited for.
+    let answer = tokio::time::timeout(HANG_TIMEOUT, ask(&cluster, 0, "")).await;
+    let GetUsageResponse { services, notices, .. } = answer.expect("the request hangs");
     assert_eq!((services[0].in_use, services[0].unmeasured), (None, 2));
     let named = "no numbers from worker-1, worker-2: manager ";
     assert!(notices.iter().any(|notice| notice.starts_with(named)), "{notices:?}");

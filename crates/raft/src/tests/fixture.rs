@@ -18,6 +18,8 @@ use crate::types::{CommittedLeaderId, LogId, Node, SnapshotMeta, StoredMembershi
 use crate::{Connector, RaftConfig, RaftNode, codec};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(77);
+/// Only stops a test that hangs.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A write that can be found again.
 pub(crate) fn write(number: u64) -> Command {
@@ -172,7 +174,7 @@ impl Group {
 
     /// Index of the manager that leads and may plan.
     pub(crate) async fn leader(&self) -> usize {
-        let found = within(Duration::from_secs(20), || {
+        let found = within(HANG_TIMEOUT, || {
             self.managers.iter().position(|manager| {
                 manager.is_running()
                     && manager.node().leadership().borrow().this_node_leads_and_caught_up
@@ -183,7 +185,7 @@ impl Group {
 
     /// Waits until all running managers stand at `index`, and checks that they agree.
     pub(crate) async fn agree_at(&self, index: u64) {
-        let agreed = within(Duration::from_secs(20), || {
+        let agreed = within(HANG_TIMEOUT, || {
             let views: Vec<_> = self.running().map(|manager| manager.node().view()).collect();
             let level = views.iter().all(|view| view.applied_index >= index)
                 && views.iter().all(|view| view.applied_index == views[0].applied_index);

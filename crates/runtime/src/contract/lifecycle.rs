@@ -81,6 +81,9 @@ async fn a_kill_is_told_as_signal(bench: Arc<dyn Bench>) {
     runtime.signal(&spec.id, Signal::TERM).await.expect("signal after the end");
 }
 
+/// A stop that waits for this grace period does not end within its case.
+const ENDLESS_GRACE: Duration = Duration::from_secs(3600);
+
 async fn stop_lets_it_end(bench: Arc<dyn Bench>) {
     let runtime = bench.runtime();
     let spec = running(&*bench, "stop");
@@ -92,9 +95,8 @@ async fn stop_lets_it_end(bench: Arc<dyn Bench>) {
             runtime.logs(&spec.id, crate::LogQuery { follow: true, ..Default::default() });
         within("first line", lines.next()).await.expect("line").expect("logs");
     }
-    let began = Instant::now();
-    let exit = within("stop", runtime.stop(&spec.id, Signal::TERM, PATIENCE)).await.expect("stop");
-    assert!(began.elapsed() < PATIENCE / 2, "it ended by itself");
+    let stopping = runtime.stop(&spec.id, Signal::TERM, ENDLESS_GRACE);
+    let exit = within("stop", stopping).await.expect("stop");
     if runtime.caps().real {
         assert_eq!(exit.code, Some(0));
     }
@@ -122,9 +124,8 @@ async fn stop_of_a_created_one_is_quick(bench: Arc<dyn Bench>) {
     let runtime = bench.runtime();
     let spec = running(&*bench, "created");
     runtime.create(&spec).await.expect("create");
-    let began = Instant::now();
-    let exit = within("stop", runtime.stop(&spec.id, Signal::TERM, PATIENCE)).await.expect("stop");
-    assert!(began.elapsed() < PATIENCE / 2, "no grace for what never ran");
+    let stopping = runtime.stop(&spec.id, Signal::TERM, ENDLESS_GRACE);
+    let exit = within("stop", stopping).await.expect("stop");
     assert_eq!(exit.signal, Some(9));
     let refused = runtime.start(&spec.id).await.expect_err("start of an ended one");
     assert!(matches!(refused, Error::WrongState { .. }), "{refused}");

@@ -16,7 +16,8 @@ use super::messages::{ControlReplyOf, ProgramId};
 use super::serve::Service;
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Only stops a test that hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Words;
 
@@ -99,7 +100,7 @@ async fn a_successor_receives_what_its_predecessor_knew_if_that_served_the_same_
 
         let second = Companion::<Words>::begin(folder.path(), node.into()).await.unwrap();
         assert_eq!(Vec::from_iter(second.insist(&Request::List).await.unwrap()), expected);
-        timeout(PATIENCE, old).await.expect("the older process ends").unwrap().unwrap();
+        timeout(HANG_TIMEOUT, old).await.expect("the older process ends").unwrap().unwrap();
     }
 }
 
@@ -140,7 +141,7 @@ async fn a_process_that_ends_while_the_worker_starts_is_replaced() {
     link.closed().await;
 
     let keeping = tokio::spawn(async move { companion.keep().await });
-    let next = timeout(PATIENCE, accept()).await;
+    let next = timeout(HANG_TIMEOUT, accept()).await;
     assert!(next.is_ok(), "nobody looks for the next one");
     keeping.abort();
 }

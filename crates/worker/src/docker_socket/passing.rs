@@ -201,6 +201,7 @@ mod tests {
         }
         assert!(sent == b"ab" && !passing.is_finished());
         drop(program);
-        timeout(10 * HANG_UP_PERIOD, passing).await.unwrap().unwrap();
+        let hang_timeout = Duration::from_secs(60);
+        timeout(hang_timeout, passing).await.unwrap().unwrap();
     }
 }

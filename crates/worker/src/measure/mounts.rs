@@ -201,9 +201,12 @@ mod tests {
         let (mounts, nfs) = (Mounts { ask, calls: Arc::default() }, Path::new("/nfs"));
         let away = lock(&SERVER);
         assert_eq!(mounts.space(nfs), None);
-        let began = Instant::now();
-        assert_eq!([mounts.space(nfs), mounts.space(nfs)], [None, None]);
-        assert!(began.elapsed() < PATIENCE);
+        // These calls would take an hour if each of them waited.
+        let (began, hang_timeout) = (Instant::now(), Duration::from_secs(60));
+        for _ in 0..3600 {
+            assert_eq!(mounts.space(nfs), None);
+            assert!(began.elapsed() < hang_timeout, "each call waits again");
+        }
         assert!(mounts.space(Path::new("/")).is_some());
         assert_eq!(ASKED.load(Ordering::SeqCst), 1);
         drop(away);

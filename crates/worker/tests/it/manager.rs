@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+/// Only stops a test that hangs.
 pub const SOON: Duration = Duration::from_secs(60);
 pub const CLUSTER: &str = "0000000000001";
 

@@ -87,7 +87,7 @@ async fn each_container_gets_its_own_signal_and_time() {
         let up = bench.scratch().join(format!("{}.up", spec.id));
         let started = Instant::now();
         while !up.exists() {
-            assert!(started.elapsed().as_secs() < 30, "{} does not start", spec.id);
+            assert!(started.elapsed() < crate::manager::SOON, "{} does not start", spec.id);
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }

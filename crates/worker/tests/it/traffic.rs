@@ -13,7 +13,8 @@ use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster-worker");
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Only stops a test that hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a traffic process, and returns when it listens.
 async fn process(socket: &Path) -> Child {
@@ -25,7 +26,7 @@ async fn process(socket: &Path) -> Child {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, listens).await.expect("it listens");
+    timeout(HANG_TIMEOUT, listens).await.expect("it listens");
     child
 }
 
@@ -53,7 +54,7 @@ async fn stop_traffic_ends_the_processes_of_one_stopped_worker_and_no_others() {
 
     assert_eq!(run("stop-traffic", ours.path()).0, 0);
     for stopped in [&mut current, &mut replaced] {
-        assert!(timeout(PATIENCE, stopped.wait()).await.unwrap().unwrap().success());
+        assert!(timeout(HANG_TIMEOUT, stopped.wait()).await.unwrap().unwrap().success());
     }
     assert!(other.try_wait().unwrap().is_none());
     let (code, _, note) = run("stop-traffic", ours.path());
@@ -65,7 +66,8 @@ async fn request(link: &mut UnixStream, content: Value) -> Value {
     let message = json!({"number": 1, "content": content}).to_string();
     link.write_u32(message.len().try_into().unwrap()).await.unwrap();
     link.write_all(message.as_bytes()).await.unwrap();
-    let mut reply = vec![0; timeout(PATIENCE, link.read_u32()).await.unwrap().unwrap() as usize];
+    let mut reply =
+        vec![0; timeout(HANG_TIMEOUT, link.read_u32()).await.unwrap().unwrap() as usize];
     link.read_exact(&mut reply).await.unwrap();
     serde_json::from_slice::<Value>(&reply).unwrap()["content"].take()
 }
@@ -106,9 +108,9 @@ async fn metrics_show_a_connection_through_a_port_of_the_node() {
         assert_eq!(request(&mut link, content).await, "done");
     }
     let mut client = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    let (mut server, _) = timeout(PATIENCE, task.accept()).await.unwrap().unwrap();
+    let (mut server, _) = timeout(HANG_TIMEOUT, task.accept()).await.unwrap().unwrap();
     server.write_all(b"hello").await.unwrap();
-    timeout(PATIENCE, client.read_exact(&mut [0; 5])).await.unwrap().unwrap();
+    timeout(HANG_TIMEOUT, client.read_exact(&mut [0; 5])).await.unwrap().unwrap();
     let shows = |line: &str| run("metrics", folder.path()).1.lines().any(|shown| shown == line);
     assert!(shows("cluster_connections 1") && shows("cluster_mesh_accepted_connections_total 1"));
 

@@ -38,7 +38,7 @@ async fn bytes_read_while_dialling_are_not_lost() {
     let ca = ca("clusterone");
     let server = start(&tls(member(&ca, Role::Manager, "m1"))).await;
     let client = TlsClient::manager(&tls(member(&ca, Role::Worker, "w1")));
-    let mut stream = client.dial(&server.address, super::SOON).await.unwrap();
+    let mut stream = client.dial(&server.address, super::HANG_TIMEOUT).await.unwrap();
     let mut header = [0; 9];
     for byte in &mut header {
         *byte = soon(stream.read_u8()).await.unwrap();

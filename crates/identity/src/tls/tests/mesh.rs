@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;
 
-use super::{SOON, listen, soon, start, tls};
+use super::{HANG_TIMEOUT, listen, soon, start, tls};
 use crate::testing::{ca, member};
 use crate::{
     Ca, ConnectError, Identity, Protocol, Role, TlsClient, TlsConn, TlsIdentity, TlsServer,
@@ -33,7 +33,7 @@ async fn exchange(connection: &mut TlsConn) -> std::io::Result<()> {
 
 /// One conversation; whether its handshake was a resumed one.
 async fn talk(address: &str, client: &TlsClient) -> bool {
-    let mut stream = client.dial(address, SOON).await.unwrap();
+    let mut stream = client.dial(address, HANG_TIMEOUT).await.unwrap();
     assert_eq!(soon(stream.read_u8()).await.unwrap(), b'!');
     stream.write_u8(b'x').await.unwrap();
     assert_eq!(soon(stream.read_u8()).await.unwrap(), b'x');
@@ -88,13 +88,13 @@ async fn only_the_worker_that_was_meant_will_do() {
     let ca = ca("clusterone");
     let ours = tls(member(&ca, Role::Worker, "w2"));
     let (address, task) = echo(&tls(member(&ca, Role::Worker, "w1"))).await;
-    let error = TlsClient::mesh(&ours, "w3").dial(&address, SOON).await.err().unwrap();
+    let error = TlsClient::mesh(&ours, "w3").dial(&address, HANG_TIMEOUT).await.err().unwrap();
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
     assert!(!talk(&address, &TlsClient::mesh_any(&ours)).await);
     task.abort();
     // A manager's certificate carries the node's name, but not the role.
     let (address, task) = echo(&tls(member(&ca, Role::Manager, "w1"))).await;
-    let error = TlsClient::mesh(&ours, "w1").dial(&address, SOON).await.err().unwrap();
+    let error = TlsClient::mesh(&ours, "w1").dial(&address, HANG_TIMEOUT).await.err().unwrap();
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
     task.abort();
 }
@@ -104,7 +104,7 @@ async fn only_workers_are_let_in() {
     let ca = ca("clusterone");
     let (address, task) = echo(&tls(member(&ca, Role::Worker, "w1"))).await;
     let manager = TlsClient::mesh(&tls(member(&ca, Role::Manager, "m1")), "w1");
-    let mut stream = manager.dial(&address, SOON).await.unwrap();
+    let mut stream = manager.dial(&address, HANG_TIMEOUT).await.unwrap();
     let mut buffer = [0; 1];
     let read = soon(stream.read(&mut buffer)).await;
     assert!(!matches!(read, Ok(1)), "{read:?}");
@@ -116,11 +116,11 @@ async fn the_wrong_port_of_the_right_cluster_is_named_so() {
     let ca = ca("clusterone");
     let ours = tls(member(&ca, Role::Worker, "w1"));
     let (mesh, task) = echo(&ours).await;
-    let error = TlsClient::manager(&ours).dial(&mesh, SOON).await.err().unwrap();
+    let error = TlsClient::manager(&ours).dial(&mesh, HANG_TIMEOUT).await.err().unwrap();
     assert!(matches!(error, ConnectError::WrongProtocol { .. }), "{error:?}");
     task.abort();
     let grpc = start(&tls(member(&ca, Role::Worker, "w1"))).await;
-    let error = TlsClient::mesh(&ours, "w1").dial(&grpc.address, SOON).await.err().unwrap();
+    let error = TlsClient::mesh(&ours, "w1").dial(&grpc.address, HANG_TIMEOUT).await.err().unwrap();
     assert!(matches!(error, ConnectError::WrongProtocol { .. }), "{error:?}");
 }
 
@@ -146,7 +146,7 @@ async fn while_the_ca_is_replaced_all_talk_to_all_and_then_the_old_one_counts_no
     let dial = async |from: &TlsIdentity, to: usize| {
         let node = ["w1", "w2", "w3"][to];
         let client = TlsClient::mesh(from, node);
-        let stream = client.dial(&running[to].0, SOON).await.ok();
+        let stream = client.dial(&running[to].0, HANG_TIMEOUT).await.ok();
         // TLS 1.3 tells a client that it was refused only with the first bytes.
         match stream {
             Some(mut stream) => soon(stream.read_u8()).await.is_ok(),
@@ -170,7 +170,7 @@ async fn a_removed_worker_is_neither_let_in_nor_believed() {
     assert!(!talk(&address, &client).await);
     one.deny(["w2".to_owned()].into());
     // Also not with a ticket from before.
-    let refused = match client.dial(&address, SOON).await {
+    let refused = match client.dial(&address, HANG_TIMEOUT).await {
         Ok(mut stream) => soon(stream.read_u8()).await.is_err(),
         Err(_) => true,
     };
@@ -178,6 +178,6 @@ async fn a_removed_worker_is_neither_let_in_nor_believed() {
     one.deny(Default::default());
     talk(&address, &client).await;
     two.deny(["w1".to_owned()].into());
-    let error = client.dial(&address, SOON).await.map(|_| ()).unwrap_err();
+    let error = client.dial(&address, HANG_TIMEOUT).await.map(|_| ()).unwrap_err();
     assert!(matches!(error, ConnectError::PeerRemoved { .. }), "{error:?}");
 }

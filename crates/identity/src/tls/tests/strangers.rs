@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_stream::StreamExt as _;
 
-use super::{SOON, listen, soon, start, start_bounded, tls, who};
+use super::{HANG_TIMEOUT, listen, soon, start, start_bounded, tls, who};
 use crate::net::Socket;
 use crate::testing::{ca, member};
 use crate::tls::pinned::PinnedVerifier;
@@ -162,7 +162,7 @@ async fn a_server_that_closes_refuses_newcomers_and_finishes_what_is_under_way()
     let client = TlsClient::manager(&tls(member(&ca, Role::Admin, "root")));
     let mut half = TcpStream::connect(&address).await.unwrap();
     let target = address.clone();
-    let early = tokio::spawn(async move { client.dial(&target, SOON).await.is_ok() });
+    let early = tokio::spawn(async move { client.dial(&target, HANG_TIMEOUT).await.is_ok() });
     let first = soon(incoming.next()).await.unwrap().unwrap();
     assert!(first.info().peer.is_some());
     early.abort();
