@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use cluster_lab::{LabOptions, Place};
 use cluster_registries::{Images, Registry, Reply, Sockets};
+use cluster_tests::cluster::HANG_TIMEOUT;
 use cluster_tests::image::{Image, blob_file, digest, load_programs, native_architecture, tar};
-use cluster_tests::{Cluster, Ran, eventually, install};
+use cluster_tests::{Cluster, Ran, eventually, install, until};
 
 /// Another architecture than this machine's.
 fn foreign_architecture() -> &'static str {
@@ -125,7 +126,10 @@ fn a_service_of_docker_hub_answers_on_every_worker() {
     let create = ["service", "create", "--name", "web", "--replicas", "2", "--publish", "80:80"];
     cluster.good(&[&create[..], &[image.as_str()]].concat());
     for worker in ["worker-1", "worker-2"] {
-        let (status, _) = cluster.get(cluster.address(worker), 80, "/").expect("an answer");
+        // `create` waits for the tasks, not for their endpoints to reach every worker. Until then, a worker resets
+        // connections to the published port.
+        let address = cluster.address(worker);
+        let ((status, _), _) = until(worker, HANG_TIMEOUT, || cluster.get(address, 80, "/"));
         assert_eq!(status, 200, "{worker}");
     }
     assert!(hub.leaks().is_empty(), "{:?}", hub.leaks());

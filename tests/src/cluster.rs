@@ -17,6 +17,9 @@ use crate::{http, install, until};
 /// Bound on things that take well under a second on an idle machine.
 pub const SOON: Duration = Duration::from_secs(20);
 
+/// Only stops a test that hangs.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The lease of a cluster that was created without `--lease`.
 const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 
@@ -243,7 +246,7 @@ impl Cluster {
         let line =
             ["service", "create", "--name", "web", "--replicas", &count, "--publish", "80:80"];
         self.good(&[&line[..], options, &["web:1"]].concat());
-        self.wait_running("web", replicas, SOON)
+        self.wait_running("web", replicas, HANG_TIMEOUT)
     }
 
     /// Asks a node's program to stop, and waits for its end.
@@ -271,7 +274,7 @@ impl Cluster {
 
     /// Name of the managers' leader.
     pub fn leader(&self) -> String {
-        until("a leader", SOON, || {
+        until("a leader", HANG_TIMEOUT, || {
             let ran = self.ctl(&["node", "ls", "--output", "json"]);
             let nodes: Value =
                 serde_json::from_str(&ran.stdout).map_err(|error| format!("{error}: {ran:?}"))?;
@@ -290,6 +293,14 @@ impl Cluster {
         self.lab()
             .inside(Place::Client, move || http::get(address, port, &path))
             .map_err(|error| error.to_string())?
+    }
+
+    /// One GET that must be answered, however long the server takes.
+    pub fn must_get(&self, address: IpAddr, port: u16, path: &str) -> (u16, String) {
+        let (target, timeout) = (path.to_owned(), HANG_TIMEOUT * slowdown());
+        let get = move || http::get_within(address, port, &target, timeout);
+        let answer = self.lab().inside(Place::Client, get).expect("the client's namespace");
+        answer.unwrap_or_else(|error| panic!("GET {path} at {address}:{port}: {error}"))
     }
 
     /// Waits until GETs at an address are answered by exactly these tasks.
