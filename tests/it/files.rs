@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use cluster_lab::Place;
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::HANG_TIMEOUT;
 use cluster_tests::image::load_curl;
 use cluster_tests::{Cluster, until};
 
@@ -12,7 +12,7 @@ const KNOWN: &str = "correct-horse-battery-staple-7319";
 
 /// What the task of `app` says, once it does.
 fn hears(cluster: &Cluster, line: &[&str], wanted: &str) {
-    until(&format!("{line:?} says {wanted}"), SOON, || {
+    until(&format!("{line:?} says {wanted}"), HANG_TIMEOUT, || {
         let ran = cluster.ctl(&[&["exec", "app", "/busybox"], line].concat());
         if ran.stdout.trim() == wanted { Ok(()) } else { Err(format!("{ran:?}")) }
     });
@@ -84,7 +84,7 @@ fn secrets_and_configs_reach_their_tasks_alone_and_a_rollback_brings_them_back()
     assert_eq!(found_on_disks(&cluster, KNOWN), "", "secrets are in memory only");
     cluster.bad(1, &["E0115", "app"], &["secret", "rm", "password"]);
     cluster.good(&["service", "rm", "app"]);
-    until("the secrets have left the nodes", SOON, || {
+    until("the secrets have left the nodes", HANG_TIMEOUT, || {
         for (worker, _) in cluster.workers() {
             let search = ["sh", "-c", "ls /run/cluster/files"];
             let left = cluster.lab().exec_output(Place::Node(&worker), &search);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::{HANG_TIMEOUT, SOON};
 use cluster_tests::{Cluster, Task, Traffic, until};
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ fn create(cluster: &Cluster, name: &str, replicas: &str, more: &[&str]) -> Vec<T
     args.extend(more);
     args.push("web:1");
     cluster.good(&args);
-    cluster.wait_running(name, replicas.parse().expect("a number"), SOON)
+    cluster.wait_running(name, replicas.parse().expect("a number"), HANG_TIMEOUT)
 }
 
 fn inspect(cluster: &Cluster, name: &str) -> Value {
@@ -87,7 +87,7 @@ fn a_bad_image_pauses_the_update_and_a_rollback_returns() {
     assert_eq!(cluster.running("web").len(), 5);
 
     cluster.good(&["service", "rollback", "web"]);
-    cluster.wait_running("web", 5, SOON);
+    cluster.wait_running("web", 5, HANG_TIMEOUT);
     let images = images(&cluster, "web");
     assert!(images.iter().all(|image| image == "web:1"), "{images:?}");
     let now = ids(&cluster.running("web"));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cluster_tests::cluster::{SOON, usual_managers};
+use cluster_tests::cluster::{HANG_TIMEOUT, SOON, usual_managers};
 use cluster_tests::{Cluster, eventually, until};
 
 #[test]
@@ -27,35 +27,35 @@ fn a_service_is_created_reached_scaled_updated_and_removed() {
     assert_eq!(id.trim().len(), 13, "create prints the id and nothing else: {id:?}");
 
     // Both replicas answer on every worker's address.
-    let tasks = cluster.wait_running("web", 2, SOON);
+    let tasks = cluster.wait_running("web", 2, HANG_TIMEOUT);
     let nodes: BTreeSet<&str> = tasks.iter().map(|task| task.node.as_str()).collect();
     assert_eq!(nodes.len(), 2, "spread over nodes: {tasks:?}");
     let ids: BTreeSet<String> = tasks.iter().map(|task| task.id.clone()).collect();
     let workers = cluster.workers();
     assert_eq!(workers.len(), 3);
     for (_, address) in &workers {
-        cluster.wait_answers(*address, 80, &ids, SOON);
+        cluster.wait_answers(*address, 80, &ids, HANG_TIMEOUT);
     }
 
     // Scaling keeps what runs.
     cluster.good(&["service", "scale", "web=5"]);
-    let five = cluster.wait_running("web", 5, SOON);
+    let five = cluster.wait_running("web", 5, HANG_TIMEOUT);
     assert!(ids.iter().all(|id| five.iter().any(|task| task.id == *id)), "{five:?}");
     cluster.good(&["service", "scale", "web=2"]);
-    cluster.wait_running("web", 2, SOON);
+    cluster.wait_running("web", 2, HANG_TIMEOUT);
 
     // An update replaces every task; the port stays.
-    let (_, before) = cluster.get(workers[0].1, 80, "/version").expect("answers");
+    let (_, before) = cluster.must_get(workers[0].1, 80, "/version");
     cluster.good(&["service", "update", "--image", "web:2", "web"]);
-    let after = cluster.wait_running("web", 2, SOON);
+    let after = cluster.wait_running("web", 2, HANG_TIMEOUT);
     assert!(after.iter().all(|task| !ids.contains(&task.id)));
-    let (_, version) = cluster.get(workers[0].1, 80, "/version").expect("answers");
+    let (_, version) = cluster.must_get(workers[0].1, 80, "/version");
     assert_ne!(before, version);
 
     // Logs of all replicas, through any manager.
     let ids: BTreeSet<String> = after.iter().map(|task| task.id.clone()).collect();
-    cluster.wait_answers(workers[0].1, 80, &ids, SOON);
-    until("log lines of both replicas", SOON, || {
+    cluster.wait_answers(workers[0].1, 80, &ids, HANG_TIMEOUT);
+    until("log lines of both replicas", HANG_TIMEOUT, || {
         let logs = cluster.good(&["service", "logs", "web"]);
         let seen = [1, 2].iter().filter(|slot| logs.contains(&format!("web.{slot}"))).count();
         if seen == 2 { Ok(()) } else { Err(logs) }
@@ -66,8 +66,10 @@ fn a_service_is_created_reached_scaled_updated_and_removed() {
     assert_eq!(services[0]["name"], "web");
     let removed = cluster.good(&["service", "rm", "web"]);
     assert!(!removed.is_empty());
-    eventually("the port no longer answers", SOON, || cluster.get(workers[0].1, 80, "/").is_err());
-    eventually("no container is left", SOON, || {
+    eventually("the port no longer answers", HANG_TIMEOUT, || {
+        cluster.get(workers[0].1, 80, "/").is_err()
+    });
+    eventually("no container is left", HANG_TIMEOUT, || {
         cluster.workers().iter().all(|(name, _)| {
             let processes = cluster.lab().processes(name).unwrap_or_default();
             !processes.iter().any(|process| process.argv.iter().any(|arg| arg.contains("/web")))

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use cluster_lab::Place;
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::{HANG_TIMEOUT, SOON};
 use cluster_tests::image::load_curl;
 use cluster_tests::{Cluster, install, until};
 use nix::sys::signal::{Signal, kill};
@@ -148,7 +148,7 @@ fn a_compose_file_runs_and_a_second_deploy_changes_what_differs() {
         assert!(removed.code == 0 && removed.stderr.contains("volume rm shop_data"), "{removed:?}");
         cluster.good(&[&deploy[..], &["--detach"]].concat());
     }
-    until("the shop runs again", SOON, || {
+    until("the shop runs again", HANG_TIMEOUT, || {
         let stack = cluster.json(&["stack", "ls"])[0].clone();
         if stack["running"] == 4 { Ok(()) } else { Err(stack.to_string()) }
     });

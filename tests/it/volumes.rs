@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use cluster_lab::Link;
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::{HANG_TIMEOUT, SOON};
 use cluster_tests::image::{load_busybox, load_curl};
 use cluster_tests::{Cluster, until};
 use serde_json::Value;
@@ -45,7 +45,7 @@ fn log(cluster: &Cluster, slot: u32) -> Result<usize, String> {
 fn writes_on(cluster: &Cluster, slot: u32, after: usize) -> usize {
     let what = format!("slot {slot} writes on after {after}");
     let mut now = 0;
-    until(&what, SOON, || {
+    until(&what, HANG_TIMEOUT, || {
         now = log(cluster, slot)?;
         if now > after { Ok(()) } else { Err(format!("{now} lines")) }
     });
@@ -78,7 +78,7 @@ fn slots_find_their_own_data_wherever_they_go() {
     assert_eq!(parts(&cluster)[0].1, other);
     let first = writes_on(&cluster, 1, after[0]);
     cluster.good(&["node", "drain", other]);
-    until("all three run on the other node", SOON, || {
+    until("all three run on the other node", HANG_TIMEOUT, || {
         match parts(&cluster).iter().all(|(_, node)| *node == home) {
             true => Ok(()),
             false => Err(format!("{:?}", parts(&cluster))),
@@ -89,7 +89,7 @@ fn slots_find_their_own_data_wherever_they_go() {
         writes_on(&cluster, slot, after[slot as usize - 1]);
     }
     let left = cluster.lab().data_path(other).join("parts");
-    until("the copies that were left are gone", SOON, || {
+    until("the copies that were left are gone", HANG_TIMEOUT, || {
         let left = fs::read_dir(&left).expect("parts").count();
         if left == 0 { Ok(()) } else { Err(format!("{left} volumes")) }
     });

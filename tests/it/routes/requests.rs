@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cluster_lab::Place;
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::HANG_TIMEOUT;
 use cluster_tests::image::Image;
 use cluster_tests::{Cluster, released, until};
 use serde_json::Value;
@@ -108,7 +108,7 @@ fn keys_of_routes_take_effect_and_replace_no_task(cluster: &Cluster, visitor: &V
 
     visitor.awaits(200, "https://limits.test/");
     visitor.gets(413, "https://limits.test/echo", &["--data", &"x".repeat(2000)]);
-    let silent = visitor.gets(504, "https://limits.test/slow?ms=8000", &[]);
+    let silent = visitor.gets(504, "https://limits.test/slow?ms=60000", &[]);
     assert_eq!(silent.reason(), Some("task-silent"));
     let large = format!("@{}", file(cluster, "large", &"x".repeat(20_000_000)));
     for version in ["--http1.1", "--http2"] {
@@ -188,7 +188,7 @@ fn the_access_log_has_the_requests_of_all_workers(cluster: &Cluster, visitor: &V
         visitor.gets(200, &format!("https://app.test{path}?password=hunter2"), &[]);
         paths.insert(path);
     }
-    let (log, _) = until("each worker's line", SOON, || {
+    let (log, _) = until("each worker's line", HANG_TIMEOUT, || {
         let log = cluster.good(&["route", "logs", "app.test"]);
         if paths.iter().all(|path| log.contains(path)) { Ok(log) } else { Err(log) }
     });

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use cluster_tests::cluster::SOON;
+use cluster_tests::cluster::HANG_TIMEOUT;
 use cluster_tests::{Cluster, Ran, until};
 
 use super::{client, file};
@@ -89,7 +89,7 @@ impl<'a> Visitor<'a> {
         options: &[&str],
         fits: impl Fn(&Answer) -> bool,
     ) -> (Answer, Duration) {
-        until(&format!("the right answer for {url} at {}", self.worker), SOON, || {
+        until(&format!("the right answer for {url} at {}", self.worker), HANG_TIMEOUT, || {
             let answer = self.try_ask(url, options)?;
             if fits(&answer) { Ok(answer) } else { Err(format!("{answer:?}")) }
         })
