@@ -6,16 +6,44 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use cluster_chaos::{Fault, Options};
+use cluster_chaos::{Fault, Options, Verdict};
 use cluster_tests::{Cluster, install};
 
 /// Room for an image, its containers and the log.
 const DISK: u64 = 512 << 20;
 /// Fixed, so that the same faults meet the same nodes in every run.
 const SEED: u64 = 5;
+/// A slow machine needs several runs for the operations that a fast one does in the first.
+const RUNS_MAX: usize = 4;
 
 #[test]
 fn a_minute_of_chaos() {
+    let mut verdicts = Vec::new();
+    for _ in 0..RUNS_MAX {
+        verdicts.push(run_for_a_minute());
+        if missing_coverage(&verdicts).is_empty() {
+            return;
+        }
+    }
+    panic!("too few operations in {RUNS_MAX} runs: {:?}", missing_coverage(&verdicts));
+}
+
+/// What all runs together did too rarely. A checker that saw nothing has nothing to object to.
+fn missing_coverage(verdicts: &[Verdict]) -> Vec<String> {
+    let total = |count: &dyn Fn(&Verdict) -> u64| verdicts.iter().map(count).sum::<u64>();
+    let requests = [("create", 5), ("update", 50), ("remove", 5), ("read", 200), ("drain", 2)]
+        .map(|(noun, least)| (noun, total(&|verdict: &Verdict| verdict.acknowledged(noun)), least));
+    let others = [
+        ("visits", total(&Verdict::visits), 201),
+        ("counter increments", total(&Verdict::counted), 101),
+        ("judged samples", total(&Verdict::judged_samples), 21),
+    ];
+    let missing = requests.into_iter().chain(others).filter(|(_, done, least)| done < least);
+    missing.map(|(what, done, least)| format!("{what}: {done} of {least}")).collect()
+}
+
+/// One run on a new cluster, which must pass all checks.
+fn run_for_a_minute() -> Verdict {
     let cluster = Cluster::bare("chaos", 3, 3, |options| options.disk = Some(DISK));
     cluster.lab().load_image(&install::web_archive()).expect("the image loads");
     let options = Options::new(SEED, Duration::from_secs(60));
@@ -28,18 +56,11 @@ fn a_minute_of_chaos() {
     let verdict = verdict.expect("the run is carried out");
     eprintln!("{verdict}");
     assert!(verdict.is_good(), "{verdict}\n{}", cluster.story());
-    // A judge who saw nothing has nothing to object to.
     assert!(verdict.faults() >= 6, "{verdict}");
-    for (noun, least) in [("create", 5), ("update", 50), ("remove", 5), ("read", 200), ("drain", 2)]
-    {
-        assert!(verdict.acknowledged(noun) >= least, "{noun}: {verdict}");
-    }
-    assert!(verdict.visits() > 200, "{verdict}");
-    assert!(verdict.counted() > 100, "{verdict}");
-    assert!(verdict.judged_samples() > 20, "{verdict}");
     for kind in ["power off", "kill -9"] {
         assert!(story.contains(kind), "the seed brings no {kind}: {story}");
     }
+    verdict
 }
 
 /// Faults that are asked for come, and no others.

@@ -1,6 +1,7 @@
 //! What a run is given and what comes of it; runs have a process and a thread of their own.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use cluster_model::mutants::Mutant;
+use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
@@ -16,8 +18,11 @@ use super::Sim;
 use super::drill::Drill;
 use crate::os;
 
-/// A run takes some seconds of a processor. Among the other tests it gives way to all, and may wait for many minutes.
-const RUN_MAX: Duration = Duration::from_secs(1200);
+/// A run takes some seconds of CPU time. A program that spins does so within one step, so a limit on steps would not
+/// stop it.
+const CPU_SECONDS_MAX: u64 = 1200;
+/// Only stops a run that is blocked, and so never reaches [`CPU_SECONDS_MAX`].
+const HANG_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// What to simulate.
 #[derive(Clone, Copy, Debug)]
@@ -100,27 +105,34 @@ pub fn run_apart(program: &Path, options: Options) -> anyhow::Result<Report> {
     let process = Pid::from_raw(child.id().try_into().context("a process has a small number")?);
     let (ended, end) = mpsc::sync_channel(1);
     std::thread::spawn(move || ended.send(child.wait_with_output()));
-    let ran = match end.recv_timeout(RUN_MAX) {
+    let ran = match end.recv_timeout(HANG_TIMEOUT) {
         Ok(ran) => ran.context("waiting for a run")?,
         Err(_) => {
             // It may just have ended by itself, which is too late all the same.
             let _ = kill(process, Signal::SIGKILL);
-            let stuck = anyhow::anyhow!(
-                "no end after {RUN_MAX:?}: does a program spin while no time passes?"
-            );
+            let stuck = anyhow::anyhow!("no end after {HANG_TIMEOUT:?}: is there a deadlock?");
             return Ok(failed(options.seed, &stuck));
         }
     };
+    if ran.status.signal() == Some(libc::SIGXCPU) {
+        let spinning = anyhow::anyhow!(
+            "no end after {CPU_SECONDS_MAX} s of CPU time: does a program spin while no time passes?"
+        );
+        return Ok(failed(options.seed, &spinning));
+    }
     serde_json::from_slice(&ran.stdout)
         .with_context(|| format!("seed {} ended without a report: {}", options.seed, ran.status))
 }
 
 /// Runs one simulation on a thread of its own: thread-local randomness begins anew. Changes the
-/// process's folder, and so is for [`run_apart`]'s processes.
+/// process's folder and CPU limit, and so is for [`run_apart`]'s processes.
 pub fn run(options: Options) -> Report {
     cluster_planner::checks::leave_out();
     let running = std::thread::Builder::new().name(format!("seed {}", options.seed)).spawn(
         move || -> anyhow::Result<Report> {
+            // The soft limit sends SIGXCPU, which `run_apart` recognizes.
+            setrlimit(Resource::RLIMIT_CPU, CPU_SECONDS_MAX, CPU_SECONDS_MAX + 1)
+                .context("limiting the run's CPU time")?;
             let dir = scratch()?;
             os::watch_panics();
             os::simulate(options.seed);
