@@ -312,13 +312,18 @@ pub async fn refused(netns: &Path, ip: impl Into<IpAddr>) {
 pub async fn hold(netns: &Path, ip: impl Into<IpAddr>, port: u16) -> TcpStream {
     let ip = ip.into();
     inside(netns, move || {
-        let mut stream = TcpStream::connect((ip, port)).unwrap();
-        stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
-        stream.write_all(KEEP).unwrap();
-        let mut echo = [0; KEEP.len()];
-        stream.read_exact(&mut echo).unwrap();
-        assert_eq!(echo, KEEP);
-        stream
+        // The server takes a client that writes late for one of `ask`, and sends its greeting instead of the echo.
+        for _ in 0..100 {
+            let mut stream = TcpStream::connect((ip, port)).unwrap();
+            stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+            stream.write_all(KEEP).unwrap();
+            let mut echo = [0; KEEP.len()];
+            stream.read_exact(&mut echo).unwrap();
+            if echo == KEEP {
+                return stream;
+            }
+        }
+        panic!("the server never echoes");
     })
     .await
 }
