@@ -96,7 +96,7 @@ fn of(family: Family) -> String {
     let (ip, gateway) = (family.word(), family.ip(GATEWAY));
     let (address, errors) = match family {
         Family::Ipv4 => ("ipv4_addr", "icmp"),
-        Family::Ipv6(_) => ("ipv6_addr", "ipv6-icmp"),
+        Family::Ipv6(_) => ("ipv6_addr", "icmpv6"),
     };
     let mut sets = String::new();
     for (name, kind) in SETS {
