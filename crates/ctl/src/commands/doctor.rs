@@ -96,6 +96,9 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<i32, Error>
         Format::Json => invocation.printer.json(&DoctorView { level, findings })?,
         Format::Table => invocation.printer.raw(text(&findings).as_bytes())?,
     }
+    if level > Level::Warn && !rustix::process::geteuid().is_root() {
+        invocation.printer.say("Several checks fail without root. Run `sudo clusterctl doctor` before you follow this advice.");
+    }
     Ok(match level {
         Level::Ok | Level::Warn => 0,
         Level::Degraded => DEGRADED,

@@ -64,6 +64,8 @@ pub struct WorkerFacts {
     pub inotify_instances: Option<u64>,
     /// Memory areas that a process may have.
     pub map_count: Option<u64>,
+    /// Whether the kernel reclaims memory with the multi-generational LRU.
+    pub multi_gen_lru: bool,
     /// Ports 80 and 443, and the packet filters that close them to visitors.
     pub route_ports: Vec<Port>,
     pub route_obstacles: Vec<Obstacle>,

@@ -86,6 +86,7 @@ async fn worker(options: &Options, existing: &Path) -> WorkerFacts {
         ),
         inotify_instances: number("/proc/sys/fs/inotify/max_user_instances"),
         map_count: number("/proc/sys/vm/max_map_count"),
+        multi_gen_lru: multi_gen_lru().unwrap_or(false),
         route_ports: ROUTE_PORTS.map(|number| port::look(options.listen, number)).into(),
         route_obstacles: network::closed_to_visitors(options, &ROUTE_PORTS).await,
         rsync: runs("rsync", "--version").await,
@@ -105,6 +106,12 @@ fn text(path: impl AsRef<Path>) -> Option<String> {
 
 fn number(path: &str) -> Option<u64> {
     text(path)?.parse().ok()
+}
+
+/// The file holds a hexadecimal mask, whose lowest bit is the main switch.
+fn multi_gen_lru() -> Option<bool> {
+    let mask = text("/sys/kernel/mm/lru_gen/enabled")?;
+    Some(u32::from_str_radix(mask.strip_prefix("0x")?, 16).ok()? & 1 == 1)
 }
 
 fn capabilities() -> Option<u64> {

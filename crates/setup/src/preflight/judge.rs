@@ -242,6 +242,12 @@ const CHECKS: &[Check] = &[
         why: "search engines such as Elasticsearch do not start with less than 262144",
         judge: worker::map_count,
     },
+    Check {
+        name: "memory-reclaim",
+        role: WORKER,
+        why: "a task that writes files faster than the disk stores them is killed at its memory limit",
+        judge: worker::memory_reclaim,
+    },
 ];
 
 /// One finding for each check of the role that has something to say.

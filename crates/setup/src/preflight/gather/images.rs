@@ -43,6 +43,8 @@ pub(super) async fn try_image(existing: &Path, kind: &str) -> ImageTrial {
 
 async fn run(folder: &Path, program: &str, args: &[&str]) -> ImageTrial {
     let mut command = Command::new(program);
+    // The worker's service has the sbin directories in its PATH, but the caller of `doctor` may not.
+    command.env("PATH", format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default()));
     command.args(args).current_dir(folder).stdin(Stdio::null()).kill_on_drop(true);
     match tokio::time::timeout(PROGRAM_TIMEOUT, command.output()).await {
         Ok(Ok(output)) if output.status.success() => ImageTrial::Works,

@@ -36,18 +36,23 @@ const WAY_MAX: Duration = Duration::from_millis(50);
 const SKEW_MAX_MS: u64 = 30 * 60 * 1000;
 const SKEW_LOW_MS: u64 = 2_000;
 
+/// The major and minor version of the kernel.
+pub(super) fn kernel_version(facts: &Facts) -> Option<(u32, u32)> {
+    let mut numbers = facts.kernel.split(|c: char| !c.is_ascii_digit()).map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
 pub(super) fn kernel(facts: &Facts) -> Option<Verdict> {
-    let mut numbers = facts.kernel.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
     // Every mount of a container is made with `mount_setattr`, which came with 5.12.
     let (least, level) = match facts.role {
         Role::Worker => (12, Level::Fail),
         Role::Manager => (10, Level::Warn),
     };
-    let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
+    let Some(version) = kernel_version(facts) else {
         let fix = format!("look with `uname -r`; 5.{least} or later is needed");
         return bad(Level::Warn, format!("`{}` is no version", facts.kernel), fix);
     };
-    if major > 5 || major == 5 && minor >= least {
+    if version >= (5, least) {
         return ok(&facts.kernel);
     }
     let fix = format!(

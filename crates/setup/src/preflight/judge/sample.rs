@@ -69,6 +69,7 @@ fn worker() -> WorkerFacts {
         pids_max: Some(4_194_304),
         inotify_instances: Some(8192),
         map_count: Some(1_048_576),
+        multi_gen_lru: false,
         route_ports: [80, 443].map(|number| Port { number, state: PortState::Free }).into(),
         route_obstacles: Vec::new(),
         rsync: true,

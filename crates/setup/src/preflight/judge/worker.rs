@@ -3,6 +3,7 @@
 use crate::preflight::Level;
 use crate::preflight::facts::{Cgroup, Facts, Unified};
 
+use super::common::kernel_version;
 use super::{Verdict, bad, ok};
 
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
@@ -157,10 +158,37 @@ pub(super) fn map_count(facts: &Facts) -> Option<Verdict> {
     )
 }
 
+/// Before Linux 6.13, the multi-generational LRU does not start writeback when a cgroup is full of dirty pages, so the
+/// kernel kills a process instead of waiting for the disk.
+pub(super) fn memory_reclaim(facts: &Facts) -> Option<Verdict> {
+    if !facts.worker.as_ref()?.multi_gen_lru || kernel_version(facts)? >= (6, 13) {
+        return None;
+    }
+    bad(
+        Level::Warn,
+        "the multi-generational LRU is enabled, and has a bug before Linux 6.13",
+        "disable it: `echo 'w /sys/kernel/mm/lru_gen/enabled - - - - n' >/etc/tmpfiles.d/lru-gen.conf \
+         && systemd-tmpfiles --create lru-gen.conf`",
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::preflight::judge::sample::worker_spoiled;
+    use crate::preflight::Role;
+    use crate::preflight::judge::sample::{good, worker_spoiled};
+
+    #[test]
+    fn the_multi_generational_lru_is_a_warning_before_linux_6_13() {
+        let level = |kernel: &str, enabled| {
+            let mut facts = Facts { kernel: kernel.into(), ..good(Role::Worker) };
+            facts.worker.as_mut().unwrap().multi_gen_lru = enabled;
+            memory_reclaim(&facts).map(|verdict| verdict.level)
+        };
+        assert_eq!(level("6.12.95+deb12-amd64", true), Some(Level::Warn));
+        assert_eq!(level("6.12.95+deb12-amd64", false), None);
+        assert_eq!(level("6.13.0", true), None);
+    }
 
     fn unified(spoil: fn(&mut Unified)) -> crate::preflight::Finding {
         worker_spoiled("cgroup", |w| match &mut w.cgroup {

@@ -61,11 +61,22 @@ pub(super) fn btrfs(drill: &Drill<'_>) -> Result<()> {
     let mount = "--mount source=large,target=/data,size=400M,snapshots=1";
     drill.create(SERVICE, &format!("{TOOLS} --limit-memory 32M {mount}"))?;
     let tasks = drill.running_tasks(SERVICE)?;
+    follow_advice_on_reclaim(drill, &drill.task_field(SERVICE, "node")?)?;
     let write = "dd if=/dev/zero of=/data/file bs=1M count=150 conv=fsync status=none; \
         stat --file-system --format %T /data";
     let kind = drill.exec(SERVICE, write)?;
     ensure!(kind == "btrfs", "the volume has {kind} and not btrfs");
     ensure_untouched(&tasks, &drill.running_tasks(SERVICE)?, "writing")?;
     report(begin, "150 MiB are written under a limit of 32 MiB");
+    Ok(())
+}
+
+/// Some kernels kill such a task. `doctor` must then warn, and the command that it suggests must help.
+fn follow_advice_on_reclaim(drill: &Drill<'_>, node: &str) -> Result<()> {
+    let findings = drill.shell(node, "clusterctl doctor")?;
+    let Some(start) = findings.find("`echo 'w /sys/kernel/mm/lru_gen") else { return Ok(()) };
+    let command = findings[start..].split('`').nth(1).unwrap_or_default();
+    drill.shell(node, &command.split_whitespace().collect::<Vec<_>>().join(" "))?;
+    println!("    on {node}, the multi-generational LRU is disabled as `doctor` advises");
     Ok(())
 }
