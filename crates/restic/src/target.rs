@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 const ACCESS_KEY: &str = "AWS_ACCESS_KEY_ID";
 const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
@@ -86,6 +88,24 @@ impl Target {
     /// If it is a folder of this machine.
     pub fn path(&self) -> Option<&Path> {
         matches!(self.access, Access::Path).then(|| Path::new(&self.address))
+    }
+
+    /// Fails if the target is a local path in memory, where backups would not survive a reboot. Otherwise it returns the
+    /// nearest existing directory of a local path, with symbolic links resolved. It blocks while a file server hangs.
+    pub fn check_persistent(&self) -> io::Result<Option<PathBuf>> {
+        let mut ancestors = self.path().into_iter().flat_map(Path::ancestors);
+        let Some(existing) = ancestors.find_map(|path| path.canonicalize().ok()) else {
+            return Ok(None);
+        };
+        // devtmpfs has the same type.
+        if statfs(&existing).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC) {
+            return Err(io::Error::other(format!(
+                "{} is in memory (tmpfs), so a reboot would delete the backups; mount storage there, or choose \
+                 another directory with `clusterctl cluster update --backup-to`",
+                self.address
+            )));
+        }
+        Ok(Some(existing))
     }
 }
 
@@ -202,6 +222,18 @@ fn known_host(line: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_in_memory_is_refused_even_behind_a_symbolic_link() {
+        let check = |address: &str| Target::new(address, b"").unwrap().check_persistent();
+        let directory = tempfile::tempdir().unwrap();
+        let link = directory.path().join("link");
+        std::os::unix::fs::symlink("/dev/shm", &link).unwrap();
+        for address in ["/dev/shm/missing/b".to_owned(), format!("{}/b", link.display())] {
+            assert!(check(&address).unwrap_err().to_string().contains("is in memory"), "{address}");
+        }
+        assert_eq!(check("/usr/missing/b").unwrap(), Some("/usr".into()));
+    }
 
     const BUCKET: &str = "s3:https://s3.example.com/backups";
 

@@ -13,7 +13,7 @@ use crate::error::Error;
 pub const MIN_VERSION: (u32, u32) = (0, 14);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs `restic version`, and fails if the program is missing or too old. Returns the version, unless the output has an
+/// Runs `restic version`, and fails if the program is missing, broken or too old. Returns the version, unless the output has an
 /// unknown form; such a program is accepted.
 pub async fn check_version(program: &Path) -> Result<Option<String>, Error> {
     let mut command = Command::new(program);
@@ -24,6 +24,11 @@ pub async fn check_version(program: &Path) -> Result<Option<String>, Error> {
         io::ErrorKind::NotFound => Error::NotInstalled { program: "restic", package: "restic" },
         _ => Error::Io { action: "running `restic version`", source },
     })?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let said = format!("`restic version` ended with {} {}", output.status, stderr.trim());
+        return Err(Error::Failed { said: said.trim_end().to_owned() });
+    }
     match parse(&String::from_utf8_lossy(&output.stdout)) {
         Some((version, number)) if number < MIN_VERSION => Err(Error::TooOld { version }),
         parsed => Ok(parsed.map(|(version, _)| version)),
@@ -40,6 +45,12 @@ fn parse(output: &str) -> Option<(String, (u32, u32))> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_program_that_fails_is_not_usable() {
+        let checked = check_version(Path::new("false")).await;
+        assert!(matches!(checked, Err(Error::Failed { .. })), "{checked:?}");
+    }
 
     #[test]
     fn versions_are_compared_as_numbers() {

@@ -101,9 +101,12 @@ async fn store_and_record(context: Context, view: View, at_ms: u64) -> bool {
 
 async fn store(context: &Context, view: View) -> anyhow::Result<()> {
     let settings = view.state.data_settings();
-    sandbox::refuse_private_tmp(&settings.backup_to)?;
     let credentials = credentials(&view.state, settings).unwrap_or_default();
     let target = Target::new(&state_repository(&settings.backup_to), credentials)?;
+    let checked = target.clone();
+    if let Some(directory) = context.background.run(move || checked.check_persistent()).await?? {
+        sandbox::refuse_private_tmp(&directory.to_string_lossy())?;
+    }
     let key = settings.backup_key.as_ref().context("the cluster has no key for backups")?;
     let repository = Repository::new(target, key.expose()).stepping_back();
     let host = view.state.cluster().context("there is no cluster")?.id.to_string();

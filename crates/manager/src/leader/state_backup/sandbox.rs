@@ -19,13 +19,14 @@ pub fn temporary_directory(target: &str) -> Option<&'static str> {
     TEMPORARY.into_iter().find(|directory| path.starts_with(directory))
 }
 
-/// Fails if the target is in a private temporary directory of this process. Earlier releases accepted such targets.
+/// Fails if the resolved target is in a private temporary directory of this process. Admission cannot see symbolic links,
+/// and earlier releases accepted such targets.
 pub fn refuse_private_tmp(target: &str) -> anyhow::Result<()> {
     let Some(directory) = temporary_directory(target) else { return Ok(()) };
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     anyhow::ensure!(
         !is_private(&mountinfo, directory),
-        "{target} is in the manager's private {directory}, which systemd deletes when the service stops; choose \
+        "the backup target is in the manager's private {directory}, which systemd deletes when the service stops; choose \
          another directory with `clusterctl cluster update --backup-to`"
     );
     Ok(())

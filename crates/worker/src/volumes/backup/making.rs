@@ -28,6 +28,8 @@ impl Job {
             let (folder, name) = (folder.to_owned(), node.name.clone());
             self.while_wanted(blocking(move || need_folder(&folder, &name))).await?;
         }
+        let target = repository.target().clone();
+        self.while_wanted(blocking(move || target.check_persistent())).await?;
         let earlier = self.while_wanted(repository.open()).await?;
         let (id, bytes, method) = if item.command.is_empty() {
             self.store_files(item, &repository, host).await?

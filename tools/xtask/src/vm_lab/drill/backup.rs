@@ -63,6 +63,18 @@ pub(super) fn directory(drill: &Drill<'_>) -> Result<()> {
         let accepted = drill.ctl(&format!("cluster update --backup-to {private}")).is_ok();
         ensure!(!accepted, "{private} was accepted as a backup target");
     }
+    form::each(&managers(drill), |manager| {
+        drill.shell(&manager.name(), "ln -sfn /var/tmp /opt/drill").map(drop)
+    })?;
+    for (target, reason) in [("/opt/drill/b", "private /var/tmp"), ("/run/shm/b", "in memory")] {
+        drill.ctl(&format!("cluster update --backup-to {target}"))?;
+        drill.retry(&format!("a failed backup to {target}"), || {
+            let error = text(&drill.json("cluster info")?["data"]["state_backup_error"])?;
+            ensure!(error.contains(reason), "the error is {error:?}");
+            Ok(())
+        })?;
+    }
+    drill.ctl("cluster update --backup-to off")?;
     let create = format!("install -d -o cluster-manager {SHARE}");
     restart_managers(drill, &format!("rm -rf {DROP_IN} {SHARE}; {create}"))?;
     drill.ctl(&format!("cluster update --backup-to {SHARE}"))?;
