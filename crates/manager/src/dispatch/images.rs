@@ -84,12 +84,13 @@ impl ImageRequests {
         let answered = match sent {
             Ok(()) => tokio::select! {
                 answered = tokio::time::timeout(patience, answer) => Some(answered),
-                () = self.goes_down(node) => None,
+                () = self.goes_down_or_restarts(node, mailbox.boot) => None,
             },
             Err(_) => return Err(gone()),
         };
         lock(&self.waiting).remove(&id);
-        let answered = answered.ok_or_else(|| Failure::new(Code::Stopping, "the node is down"))?;
+        let answered = answered
+            .ok_or_else(|| Failure::new(Code::Stopping, "the worker went down or restarted"))?;
         match answered {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) => Err(gone()),
@@ -97,13 +98,15 @@ impl ImageRequests {
         }
     }
 
-    /// A worker that only comes back in another session still answers.
-    async fn goes_down(&self, node: NodeId) {
-        let is_down = || {
+    /// A worker that only reconnects still answers, but a restarted one has lost the request.
+    async fn goes_down_or_restarts(&self, node: NodeId, boot: u64) {
+        let is_gone = || {
             let state = self.raft.view().state;
-            state.node(node).is_none_or(|node| node.state == NodeState::Down)
+            state
+                .node(node)
+                .is_none_or(|node| node.state == NodeState::Down || node.description.boot > boot)
         };
-        while !is_down() {
+        while !is_gone() {
             tokio::time::sleep(DOWN_CHECK).await;
         }
     }

@@ -168,7 +168,7 @@ async fn serve(
         has_router: description.mtu().is_some(),
     };
     let session = mint();
-    let (mailbox, requests) = dispatch.sessions.open(node, session, knows);
+    let (mailbox, requests) = dispatch.sessions.open(node, session, who.boot, knows);
     let _open = Open { dispatch, node, session };
     let endpoints = dispatch.endpoints.subscribe();
     // A known node counts as seen at once; it will acknowledge its endpoints itself.

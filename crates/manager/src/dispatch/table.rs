@@ -16,6 +16,8 @@ const TAKEN_OVER: &str = "a newer session of this node took over";
 /// What others leave for a session to look at.
 pub struct Mailbox {
     pub session: u64,
+    /// The count of starts of the worker process that has this session.
+    pub boot: u64,
     opened: Instant,
     dirty: Mutex<BTreeSet<TaskId>>,
     pub wake: Notify,
@@ -78,11 +80,13 @@ impl SessionTable {
         &self,
         node: NodeId,
         session: u64,
+        boot: u64,
         knows: Knows,
     ) -> (Arc<Mailbox>, mpsc::Receiver<Out>) {
         let (requests, receiver) = mpsc::channel(REQUESTS);
         let mailbox = Arc::new(Mailbox {
             session,
+            boot,
             opened: Instant::now(),
             dirty: Mutex::default(),
             wake: Notify::new(),
@@ -159,7 +163,7 @@ mod tests {
     #[test]
     fn old_sessions_are_sent_away_a_few_at_a_time_and_each_once() {
         let table = SessionTable::default();
-        let open = |node| table.open(NodeId(node), node, Knows::default()).0;
+        let open = |node| table.open(NodeId(node), node, 1, Knows::default()).0;
         let mut sessions: Vec<_> = (1..=5).map(open).collect();
         let opened = Instant::now();
         let before = std::iter::repeat_with(Instant::now).find(|now| *now > opened).unwrap();

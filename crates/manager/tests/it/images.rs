@@ -169,6 +169,24 @@ async fn workers_of_another_manager_may_have_many_images() {
     assert_eq!(told, [(25_000, ""); 2]);
 }
 
+#[tokio::test]
+async fn a_load_fails_for_a_worker_that_restarts_within_its_lease() {
+    let cluster = Cluster::with_lease(1, std::time::Duration::from_secs(3600)).await;
+    let mut worker = cluster.worker("worker-1").await;
+    worker.has_images = true;
+    let mut session = worker.ready(&cluster.managers[0]).await;
+    is_ready(&cluster, "worker-1").await;
+    let upload = control::LoadImagesRequest { chunk: b"archive".to_vec(), ..Default::default() };
+    let loading = cluster.control(0).load_images(tokio_stream::iter([upload])).await;
+    let mut results = loading.unwrap().into_inner();
+    session.until("the request", |known| !known.image_requests.is_empty()).await;
+    worker.boot += 1;
+    let _restarted = worker.ready(&cluster.managers[0]).await;
+    let result = tokio::time::timeout(crate::harness::HANG_TIMEOUT, results.message()).await;
+    let node = result.expect("the load hangs").unwrap().unwrap().node.unwrap();
+    assert!(node.error.contains("restarted"), "{node:?}");
+}
+
 /// A client of 0.1.0 reads a service, changes something and sends back what it knows.
 #[tokio::test]
 async fn an_older_client_takes_no_options_away() {

@@ -338,7 +338,7 @@ fn by_node(nodes: NodeNames, answers: Vec<ImageAnswer>) -> Vec<pb::NodeImages> {
     let entry = |(id, node_name): (NodeId, String)| {
         let node_id = id.to_string();
         let reply = replies.remove(&node_id).unwrap_or_else(|| ImageReply {
-            error: "the worker did not answer; it may be away, or of an older release".to_owned(),
+            error: "the worker did not answer; it may be away, have restarted, or be of an older release".to_owned(),
             ..ImageReply::default()
         });
         pb::NodeImages {
