@@ -90,27 +90,46 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     let mut client = invocation.client()?;
     let cluster = client.get_cluster(GetClusterRequest::default()).await?;
-    if let Some(request) = of_data {
-        data::update(request, &mut client, &mut invocation.printer).await?;
-    }
-    if let Some(request) = of_mail {
-        client.update_mail_settings(request).await?;
-    }
-    if secures {
-        let request = UpdateSecurityRequest {
-            cert_validity_s: args.cert_validity.map(|validity| validity.as_secs()),
-            rotate_data_keys: args.rotate_data_keys,
-            ..Default::default()
-        };
-        client.update_security(request).await?;
-    }
-    if asked != UpdateClusterRequest::default() {
-        let request = UpdateClusterRequest { version: cluster.object_version, ..asked };
-        client.update_cluster(request).await?;
-    }
-    if let Some(request) = of_routes {
-        let updated = client.update_ingress_settings(request).await.map_err(ingress::explain)?;
-        warn(invocation, &updated.warnings);
+    // Each group of settings is a request of its own, so a later one can be refused after an earlier one was applied.
+    let mut applied = Vec::new();
+    let updating = async {
+        if asked != UpdateClusterRequest::default() {
+            let request = UpdateClusterRequest { version: cluster.object_version, ..asked };
+            client.update_cluster(request).await?;
+            applied.push("general");
+        }
+        if let Some(request) = of_data {
+            data::update(request, &mut client, &mut invocation.printer).await?;
+            applied.push("volume");
+        }
+        if let Some(request) = of_mail {
+            client.update_mail_settings(request).await?;
+            applied.push("mail");
+        }
+        if secures {
+            let request = UpdateSecurityRequest {
+                cert_validity_s: args.cert_validity.map(|validity| validity.as_secs()),
+                rotate_data_keys: args.rotate_data_keys,
+                ..Default::default()
+            };
+            client.update_security(request).await?;
+            applied.push("security");
+        }
+        if let Some(request) = of_routes {
+            let updated =
+                client.update_ingress_settings(request).await.map_err(ingress::explain)?;
+            warn(invocation, &updated.warnings);
+        }
+        Ok::<(), Error>(())
+    };
+    if let Err(error) = Box::pin(updating).await {
+        if !applied.is_empty() {
+            let groups = applied.join(" and ");
+            invocation
+                .printer
+                .say(&format!("The {groups} settings were changed before this error:"));
+        }
+        return Err(error);
     }
     invocation.printer.data(&cluster.id)
 }
