@@ -13,6 +13,7 @@ mod lists;
 mod older;
 mod renew;
 
+use std::any::Any;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,7 @@ use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::control::v1::exec_request::Item;
 use cluster_wire::error::code_of;
 use cluster_wire::{Code, contacts, releases, time};
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
@@ -34,6 +36,10 @@ use crate::contexts::{self, Selection};
 use crate::error::{Error, Exit};
 
 type Control = ControlClient<Channel>;
+/// A response of any type, which lets all calls share one compiled retry loop.
+type AnyMessage = Box<dyn Any + Send>;
+/// One attempt to send a request to one manager.
+type Attempt = BoxFuture<'static, Result<Response<AnyMessage>, Status>>;
 
 /// Lists are paged, so no response is longer than this.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -171,13 +177,25 @@ impl Client {
         newer.check(understands).map_err(Status::from)
     }
 
-    async fn call<Q: Clone, A>(
+    /// The attempts of `send` must return an `A`.
+    async fn call<Q: Clone + Sync, A: 'static>(
         &mut self,
         kind: CallKind,
         newer: Newer,
         request: Q,
-        send: impl AsyncFn(Control, Q) -> Result<Response<A>, Status>,
+        send: fn(Control, Q) -> Attempt,
     ) -> Result<A, Error> {
+        let send = |control| send(control, request.clone());
+        let retries: BoxFuture<_> = Box::pin(self.send_with_retries(kind, newer, &send));
+        Ok(*retries.await?.downcast().expect("the call has this response type"))
+    }
+
+    async fn send_with_retries(
+        &mut self,
+        kind: CallKind,
+        newer: Newer,
+        send: &(dyn Fn(Control) -> Attempt + Sync),
+    ) -> Result<AnyMessage, Error> {
         let mut last: Option<Error> = None;
         let (begun, limit) = (Instant::now(), self.timeout);
         let mut pause = BUSY_PAUSE;
@@ -190,7 +208,7 @@ impl Client {
             };
             let sent = async {
                 self.check(&control, &newer).await?;
-                send(control, request.clone()).await
+                send(control).await
             };
             let sent = tokio::time::timeout(limit, sent).await;
             let status = match sent {
@@ -286,13 +304,15 @@ impl Client {
         &mut self,
         start: pb::ExecStart,
     ) -> Result<(mpsc::Sender<pb::ExecRequest>, Streaming<pb::ExecResponse>), Error> {
-        let begin = async |mut control: Control, start| {
+        fn begin(mut control: Control, start: pb::ExecStart) -> Attempt {
             let (input, queued) = mpsc::channel(EXEC_QUEUE);
             // The queue is still empty, so this cannot fail.
             let _ = input.try_send(pb::ExecRequest { item: Some(Item::Start(start)) });
-            let output = control.exec(ReceiverStream::new(queued)).await?;
-            Ok(output.map(|output| (input, output)))
-        };
+            Box::pin(async move {
+                let output = control.exec(ReceiverStream::new(queued)).await?;
+                Ok(output.map(|output| Box::new((input, output)) as AnyMessage))
+            })
+        }
         let begun = Box::pin(self.call(CallKind::Write, Newer::default(), start, begin)).await;
         self.or_refusal(begun).await
     }

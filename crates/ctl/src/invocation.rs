@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster_client::contexts::Selection;
 use cluster_client::{Client, Clock, Error};
 use cluster_compose::values::duration::duration;
+use futures::future::LocalBoxFuture;
 
 use crate::output::Printer;
 
@@ -54,7 +55,8 @@ pub fn wait<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error>
         .enable_all()
         .build()
         .map_err(|error| Error::refused("starting the runtime").cause(error.to_string()))?;
-    let done = runtime.block_on(work);
+    // The box keeps tokio's code from being compiled once for each command.
+    let done = runtime.block_on(Box::pin(work) as LocalBoxFuture<_>);
     // Looking up a name may still be under way; nobody waits for it any more.
     runtime.shutdown_background();
     done

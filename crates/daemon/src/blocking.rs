@@ -1,5 +1,7 @@
 //! Work that blocks: files, compression, long computations.
 
+use std::any::Any;
+
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinError;
 
@@ -9,10 +11,21 @@ use tokio::task::JoinError;
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    match Handle::current().runtime_flavor() {
+    let runtime = Handle::current();
+    match runtime.runtime_flavor() {
         RuntimeFlavor::CurrentThread => Ok(work()),
-        _ => tokio::task::spawn_blocking(work).await,
+        _ => spawn_erased(&runtime, work).await,
     }
+}
+
+/// Tokio's task code is compiled once for each type of closure, so all closures and results are boxed.
+async fn spawn_erased<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+    let result = runtime.spawn_blocking(work).await?;
+    Ok(*result.downcast().expect("the closure returns a T"))
 }
 
 /// Where long work is done that may wait while everything else has its turn. By default beside
@@ -31,7 +44,7 @@ impl Background {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
         match &self.0 {
-            Some(runtime) => runtime.spawn_blocking(work).await,
+            Some(runtime) => spawn_erased(runtime, work).await,
             None => blocking(work).await,
         }
     }

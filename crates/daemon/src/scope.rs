@@ -9,7 +9,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::pin::pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -142,9 +143,11 @@ impl Scope {
     where
         F: Future<Output: Outcome> + Send + 'static,
     {
+        self.spawn_erased(kind, on_error, erase(task));
+    }
+
+    fn spawn_erased(&self, kind: &'static str, on_error: OnError, task: ErasedTask) {
         let (token, inner) = (self.inner.token.clone(), self.inner.clone());
-        // Each future that wraps another holds room for it twice: there are thousands of sessions.
-        let task = Box::pin(task);
         self.start(kind, async move {
             let run = supervise(task);
             if let Some(Err(error)) = token.run_until_cancelled(run).await {
@@ -163,9 +166,13 @@ impl Scope {
     ) where
         F: Future<Output: Outcome> + Send + 'static,
     {
-        let (run, inner) = (supervise(task(self.inner.token.clone())), self.inner.clone());
+        self.spawn_cooperative_erased(kind, on_error, erase(task(self.inner.token.clone())));
+    }
+
+    fn spawn_cooperative_erased(&self, kind: &'static str, on_error: OnError, task: ErasedTask) {
+        let inner = self.inner.clone();
         self.start(kind, async move {
-            if let Err(error) = run.await {
+            if let Err(error) = supervise(task).await {
                 inner.report(kind, on_error, &error);
             }
         });
@@ -176,11 +183,20 @@ impl Scope {
     pub fn spawn_restarting<F>(
         &self,
         kind: &'static str,
-        mut backoff: Backoff,
+        backoff: Backoff,
         mut make: impl FnMut() -> F + Send + 'static,
     ) where
         F: Future<Output: Outcome> + Send + 'static,
     {
+        self.spawn_restarting_erased(kind, backoff, Box::new(move || erase(make())));
+    }
+
+    fn spawn_restarting_erased(
+        &self,
+        kind: &'static str,
+        mut backoff: Backoff,
+        mut make: Box<dyn FnMut() -> ErasedTask + Send>,
+    ) {
         let (token, inner) = (self.inner.token.clone(), self.inner.clone());
         self.start(kind, async move {
             let run = async {
@@ -357,17 +373,23 @@ impl Drop for Entry {
 }
 
 /// Polls `task` with panics caught; the error text has the whole chain of causes.
-async fn supervise<F>(task: F) -> Result<(), String>
-where
-    F: Future<Output: Outcome>,
-{
-    let mut task = Box::pin(task);
-    let outcome = std::future::poll_fn(|cx| match panics::catch(|| task.as_mut().poll(cx)) {
+async fn supervise(task: impl Future<Output = Option<anyhow::Error>>) -> Result<(), String> {
+    let mut task = pin!(task);
+    let error = poll_fn(|cx| match panics::catch(|| task.as_mut().poll(cx)) {
         Ok(poll) => poll.map(Ok),
         Err(panic) => std::task::Poll::Ready(Err(panic)),
     })
     .await?;
-    outcome.into_error().map_or(Ok(()), |error| Err(format!("{error:#}")))
+    error.map_or(Ok(()), |error| Err(format!("{error:#}")))
+}
+
+/// A task that returns its error, if any. With a single task type, the supervising code is compiled only once.
+type ErasedTask = Pin<Box<dyn Future<Output = Option<anyhow::Error>> + Send>>;
+
+fn erase(task: impl Future<Output: Outcome> + Send + 'static) -> ErasedTask {
+    // An async block around the task would reserve memory for it twice, and there are thousands of sessions.
+    let mut task = Box::pin(task);
+    Box::pin(poll_fn(move |cx| task.as_mut().poll(cx).map(Outcome::into_error)))
 }
 
 #[cfg(test)]

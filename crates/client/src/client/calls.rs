@@ -4,7 +4,7 @@ use cluster_pb::control::v1 as pb;
 use tonic::Streaming;
 
 use super::older::{self, Newer};
-use super::{CallKind, Client, Control};
+use super::{AnyMessage, Attempt, CallKind, Client, Control};
 use crate::error::Error;
 
 macro_rules! newer {
@@ -21,12 +21,16 @@ macro_rules! calls {
         impl Client {
             $(#[doc = concat!("Sends a [`", stringify!($request), "`](pb::", stringify!($request), ").")]
             pub async fn $name(&mut self, request: pb::$request) -> Result<$response, Error> {
-                // Requests carry whole specs: on the heap, commands stay small.
+                // Unlike the body of an async function, this one is not compiled again in each crate that calls it.
+                fn send(mut control: Control, request: pb::$request) -> Attempt {
+                    Box::pin(async move {
+                        let response = control.$name(request).await?;
+                        Ok(response.map(|message: $response| Box::new(message) as AnyMessage))
+                    })
+                }
                 let newer = newer!(request $($newer)?);
-                Box::pin(self.call(CallKind::$kind, newer, request, async |mut control: Control, request| {
-                    control.$name(request).await
-                }))
-                .await
+                // Requests carry whole specs: on the heap, commands stay small.
+                Box::pin(self.call(CallKind::$kind, newer, request, send)).await
             })*
         }
     };
