@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use cluster_daemon::settings;
 
-use crate::preflight::{self, Options};
+use crate::preflight::{self, Finding};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -32,10 +32,11 @@ pub struct Enlisting {
 
 impl Enlisting {
     /// Checks the machine and tells what is not well; nothing is changed.
-    pub fn check(&self, options: &Options) -> Result<(), Error> {
+    pub fn check(&self, examination: impl Future<Output = Vec<Finding>>) -> Result<(), Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(Error::Runtime)?;
-        let passed = runtime.block_on(preflight::gate(options, &self.ignore_preflight, &mut say));
+        let passed =
+            runtime.block_on(preflight::gate(examination, &self.ignore_preflight, &mut say));
         // Looking up a name may still be under way; nobody waits for it any more.
         runtime.shutdown_background();
         Ok(passed?)

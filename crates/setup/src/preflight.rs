@@ -141,6 +141,11 @@ pub async fn examine(options: &Options) -> Vec<Finding> {
     judge(&gather(options).await)
 }
 
+/// Equals [`examine`] for a manager, but does not link the worker's router into the program.
+pub async fn examine_manager(options: &Options) -> Vec<Finding> {
+    judge(&gather::gather_common(options).await)
+}
+
 /// The worst level, OK for none.
 pub fn worst(findings: &[Finding]) -> Level {
     findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok)

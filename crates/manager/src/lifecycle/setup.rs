@@ -17,7 +17,7 @@ use cluster_identity::{Owner, Role};
 use cluster_setup::address::MANAGER_PORT;
 use cluster_setup::command::{Enlisting, say};
 use cluster_setup::env_file::{self, Settings};
-use cluster_setup::preflight::Options;
+use cluster_setup::preflight::{Options, examine_manager};
 use cluster_setup::{Outcome, Plan, Standing, Systemd, address, enlist};
 
 use crate::cli::Cli;
@@ -175,7 +175,7 @@ impl MachineArgs {
         if self.standing() == Standing::Member {
             return Ok(());
         }
-        Ok(self.enlisting.check(&options)?)
+        Ok(self.enlisting.check(examine_manager(&options))?)
     }
 
     fn options(&self, kept: &[(String, String)], advertise: SocketAddr) -> Options {

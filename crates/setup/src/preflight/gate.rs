@@ -1,6 +1,6 @@
 //! The checks as a gate in front of what changes the machine.
 
-use crate::preflight::{Finding, Level, Options, examine, names, text};
+use crate::preflight::{Finding, Level, names, text};
 
 /// Why the gate stays shut; for people.
 #[derive(Debug)]
@@ -37,14 +37,14 @@ impl std::error::Error for Refused {}
 
 /// Examines the machine and tells what is not well. A FAIL refuses, unless it is to be ignored.
 pub async fn gate(
-    options: &Options,
+    examination: impl Future<Output = Vec<Finding>>,
     ignored: &[String],
     say: &mut dyn FnMut(&str),
 ) -> Result<(), Refused> {
     if let Some(unknown) = ignored.iter().find(|name| !names().any(|known| known == **name)) {
         return Err(Refused::Unknown(unknown.clone()));
     }
-    let findings = examine(options).await;
+    let findings = examination.await;
     let told: Vec<Finding> = findings.into_iter().filter(|f| f.level != Level::Ok).collect();
     if !told.is_empty() {
         say(text(&told).trim_end());
@@ -61,7 +61,7 @@ pub async fn gate(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::preflight::Role;
+    use crate::preflight::{Options, Role, examine};
 
     #[tokio::test]
     async fn a_failure_shuts_the_gate_unless_it_is_ignored() {
@@ -74,11 +74,12 @@ mod tests {
             ..Options::new(Role::Manager)
         };
         let mut said = String::new();
-        let refused = gate(&options, &[], &mut |line| said.push_str(line)).await.unwrap_err();
+        let refused =
+            gate(examine(&options), &[], &mut |line| said.push_str(line)).await.unwrap_err();
         assert!(refused.to_string().contains("port"), "{refused}");
         assert!(said.contains("fix: "), "{said}");
-        gate(&options, &["port".into()], &mut |_| {}).await.expect("let through");
-        let unknown = gate(&options, &["sport".into()], &mut |_| {}).await.unwrap_err();
+        gate(examine(&options), &["port".into()], &mut |_| {}).await.expect("let through");
+        let unknown = gate(examine(&options), &["sport".into()], &mut |_| {}).await.unwrap_err();
         assert!(unknown.to_string().contains("there are: kernel"), "{unknown}");
     }
 }

@@ -25,6 +25,15 @@ const ROUTE_PORTS: [u16; 2] = [80, 443];
 
 /// All facts about this machine for the role.
 pub async fn gather(options: &Options) -> Facts {
+    let mut facts = gather_common(options).await;
+    if options.role == Role::Worker {
+        facts.worker = Some(worker(options, &facts.state.existing).await);
+    }
+    facts
+}
+
+/// The facts that both roles need.
+pub async fn gather_common(options: &Options) -> Facts {
     let metrics_port = match options.role {
         Role::Manager => cluster_model::scraping::MANAGER_PORT,
         Role::Worker => cluster_model::scraping::WORKER_PORT,
@@ -32,10 +41,6 @@ pub async fn gather(options: &Options) -> Facts {
     let (managers, clocks) = managers::ask(options).await;
     let state = storage::state_folder(&options.data_dir);
     let obstacles = network::obstacles(options).await;
-    let worker = match options.role {
-        Role::Manager => None,
-        Role::Worker => Some(worker(options, &state.existing).await),
-    };
     let name = options.name.clone().or_else(|| text("/proc/sys/kernel/hostname"));
     Facts {
         role: options.role,
@@ -56,7 +61,7 @@ pub async fn gather(options: &Options) -> Facts {
         clocks,
         clock_is_kept: clock_is_kept().await,
         restic: restic().await,
-        worker,
+        worker: None,
     }
 }
 

@@ -14,7 +14,7 @@ use cluster_model::validate;
 use cluster_network::Subnet;
 use cluster_setup::command::{Enlisting, require_root, say};
 use cluster_setup::env_file::Settings;
-use cluster_setup::preflight::Options;
+use cluster_setup::preflight::{Options, examine};
 use cluster_setup::{Outcome, Plan, Standing, Systemd, TokenSource, enlist};
 
 use super::{label, print};
@@ -85,7 +85,7 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     check_names(args)?;
     let once = vec![setting("JOIN", args.managers.join(",")), (TOKEN.to_owned(), text)];
     if standing(&args.data_dir) != Standing::Member {
-        args.enlisting.check(&options(args, ca))?;
+        args.enlisting.check(examine(&options(args, ca)))?;
     }
     let kept = kept(args);
     let plan = Plan {
