@@ -3,6 +3,7 @@
 //! Tables are persistent maps, so a clone is a consistent view that costs next to nothing, and all
 //! iteration is in key order.
 
+mod auto_traits;
 mod data;
 mod ingress;
 mod monitoring;
