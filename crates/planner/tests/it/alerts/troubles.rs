@@ -228,33 +228,50 @@ fn a_failed_update_is_one_message_until_the_next() {
 
 #[test]
 fn launches_that_fail_are_one_trouble_until_one_succeeds() {
-    let cases = [(Some(1), 3, 1), (Some(1), 0, 1), (None, 3, 1), (Some(1), 3, 0)];
-    for (max_attempts, keep_succeeded, keep_failed) in cases {
-        let mut world = Watched::new(1);
-        let mut job = spec("report", 1);
-        job.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
-        job.task.container.image = CRASH.into();
-        job.task.restart.condition = RestartCondition::OnFailure;
-        job.task.restart.max_attempts = max_attempts;
-        job.job.schedule = Some(Schedule {
-            cron: "* * * * *".into(),
-            time_zone: String::new(),
-            overlap: Overlap::Forbid,
-            starting_deadline_ms: None,
-            keep_succeeded,
-            keep_failed,
-        });
-        world.start(job);
-        world.pass(20 * MINUTE);
-        let began = world.only(OPS, Began, JobFailed);
-        assert!(
-            began.objects == ["report"] && (began.task.is_some() || keep_failed == 0),
-            "{began:?}"
-        );
-        world.healed = true;
-        world.pass(5 * MINUTE);
-        world.only(OPS, Ended, JobFailed);
-    }
+    assert_one_trouble_until_a_launch_succeeds(Some(1), 3, 1);
+}
+
+#[test]
+fn failed_launches_are_one_trouble_if_no_success_is_kept() {
+    assert_one_trouble_until_a_launch_succeeds(Some(1), 0, 1);
+}
+
+#[test]
+fn failed_launches_are_one_trouble_if_attempts_are_unlimited() {
+    assert_one_trouble_until_a_launch_succeeds(None, 3, 1);
+}
+
+#[test]
+fn failed_launches_are_one_trouble_if_no_failure_is_kept() {
+    assert_one_trouble_until_a_launch_succeeds(Some(1), 3, 0);
+}
+
+fn assert_one_trouble_until_a_launch_succeeds(
+    max_attempts: Option<u32>,
+    keep_succeeded: u32,
+    keep_failed: u32,
+) {
+    let mut world = Watched::new(1);
+    let mut job = spec("report", 1);
+    job.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
+    job.task.container.image = CRASH.into();
+    job.task.restart.condition = RestartCondition::OnFailure;
+    job.task.restart.max_attempts = max_attempts;
+    job.job.schedule = Some(Schedule {
+        cron: "* * * * *".into(),
+        time_zone: String::new(),
+        overlap: Overlap::Forbid,
+        starting_deadline_ms: None,
+        keep_succeeded,
+        keep_failed,
+    });
+    world.start(job);
+    world.pass(20 * MINUTE);
+    let began = world.only(OPS, Began, JobFailed);
+    assert!(began.objects == ["report"] && (began.task.is_some() || keep_failed == 0), "{began:?}");
+    world.healed = true;
+    world.pass(5 * MINUTE);
+    world.only(OPS, Ended, JobFailed);
 }
 
 #[test]
