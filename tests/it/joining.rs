@@ -14,9 +14,14 @@ use cluster_tests::manager::ctl;
 use cluster_tests::unit::Unit;
 use cluster_tests::{Cluster, Ran, install};
 
+/// The socket stays bound without listening, so the kernel gives the port to nobody else, and a manager can still use it.
 fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.local_addr().expect("its address").port()
+    let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("SO_REUSEADDR");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+    let port = socket.local_addr().expect("its address").port();
+    std::mem::forget(socket);
+    port
 }
 
 /// A machine that becomes a manager on loopback.

@@ -4,7 +4,6 @@ mod worker;
 
 use std::fs::File;
 use std::io::Write;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -32,6 +31,17 @@ pub use worker::{Known, Session, Worker};
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 pub const LEASE: Duration = Duration::from_millis(1500);
 
+/// A loopback address for a server that starts later, or restarts. A socket that is bound but does not listen keeps the
+/// kernel from giving the port to others until this process ends, and `SO_REUSEADDR` lets the server use it.
+pub fn reserve_address() -> String {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    std::mem::forget(socket);
+    address
+}
+
 pub struct Manager {
     pub address: String,
     pub data: PathBuf,
@@ -40,8 +50,7 @@ pub struct Manager {
 
 impl Manager {
     fn start(dir: &Path, name: &str, args: &[&str]) -> Self {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let address = format!("127.0.0.1:{port}");
+        let address = reserve_address();
         let data = dir.join(name);
         let child = spawn(&data, &address, args);
         Self { address, data, child }

@@ -21,6 +21,17 @@ pub(crate) const CLUSTER: ClusterId = ClusterId(77);
 /// Only stops a test that hangs.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A loopback address for a server that starts later, or restarts. A socket that is bound but does not listen keeps the
+/// kernel from giving the port to others until this process ends, and `SO_REUSEADDR` lets the server use it.
+fn reserve_address() -> std::net::SocketAddr {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    std::mem::forget(socket);
+    address
+}
+
 /// A write that can be found again.
 pub(crate) fn write(number: u64) -> Command {
     Command::RegisterNode { id: NodeId(number), name: format!("n{number}"), at_ms: number }
@@ -139,8 +150,7 @@ impl Group {
         let dir = TempDir::new().unwrap();
         let mut managers = Vec::new();
         for id in 1..=count {
-            // Kept free for the manager by asking for it again at once; nothing else here binds.
-            let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+            let address = reserve_address();
             let home: PathBuf = dir.path().join(id.to_string());
             let mut config = RaftConfig::new(home, CLUSTER, NodeId(id), address.to_string());
             change(&mut config);
