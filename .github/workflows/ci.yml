@@ -9,6 +9,10 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: [default, cluster, services, network, data, docker, monitoring, software, release, sim, vm]
     container:
       # Instructions are counted with this compiler; see tools/bench/instructions.json.
       image: rust:1.95-bookworm
@@ -23,7 +27,15 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt
-      - run: .ci/run
+      # The checkout belongs to another user than the container's root.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: cargo xtask test --strict --suite ${{ matrix.suite }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: test-times-${{ matrix.suite }}
+          path: target/test-times.txt
+          if-no-files-found: ignore
   arm64:
     runs-on: ubuntu-latest
     container: rust:1.95-bookworm

@@ -180,7 +180,8 @@ mod registry {
                 folder.path().join("data").display()
             );
             std::fs::write(&config, text).expect("the configuration");
-            let argv = ["docker-registry".to_owned(), "serve".into(), config.display().to_string()];
+            let program = cluster_test_programs::require("docker-registry");
+            let argv = [program, "serve".into(), config.display().to_string()];
             let mut command = cluster.lab().command(Place::Client, &argv).expect("a command");
             let child = command.spawn().expect("docker-registry starts");
             let registry = Self { child, folder };

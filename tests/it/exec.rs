@@ -13,8 +13,7 @@ use serde_json::Value;
 
 /// An image with busybox and its usual names.
 fn box_image(folder: &tempfile::TempDir) -> PathBuf {
-    let program = std::fs::read("/usr/bin/busybox").or_else(|_| std::fs::read("/bin/busybox"));
-    let program = program.expect("busybox: install the Debian package busybox-static");
+    let program = std::fs::read(cluster_test_programs::require("busybox")).expect("busybox");
     let mut layer = tar::Builder::new(Vec::new());
     let header = |kind, mode, size: usize| {
         let mut header = tar::Header::new_gnu();

@@ -45,7 +45,6 @@ fn a_guest_book_keeps_its_names() {
 
 /// A thousand packages and more, whose folders are deep.
 #[test]
-#[ignore = "the image has tens of thousands of files"]
 fn node_with_its_packages() {
     let machine = Machine::with("node", &["node"]);
     machine.create("app", &["--publish", "3000:3000", "node:18"]);
@@ -60,7 +59,6 @@ fn node_with_its_packages() {
 }
 
 #[test]
-#[ignore = "a large image"]
 fn tomcat_compiles_and_serves_a_page() {
     let machine = Machine::with("tomcat", &["tomcat"]);
     machine.create("java", &["--publish", "8080:8080", "--limit-memory", "512M", "tomcat:10"]);
@@ -72,7 +70,6 @@ fn tomcat_compiles_and_serves_a_page() {
 
 /// Installed through its own form, in front of MariaDB; its files are in a volume, too.
 #[test]
-#[ignore = "two large images"]
 fn wordpress_is_installed_and_stays_so() {
     let machine = Machine::with("wordpress", &["mariadb", "wordpress"]);
     let database =

@@ -3,7 +3,6 @@
 use crate::machine::{Machine, has, same};
 
 #[test]
-#[ignore = "minutes with the other images"]
 fn redis_keeps_its_keys() {
     let machine = Machine::with("redis", &["redis"]);
     let mount = "type=volume,source=keys,target=/data";
@@ -19,7 +18,6 @@ fn redis_keeps_its_keys() {
 
 /// Its members want to know each other's addresses, which `tasks.ring` has.
 #[test]
-#[ignore = "minutes with the other images"]
 fn redis_forms_a_cluster_and_outlives_a_member() {
     let machine = Machine::with("ring", &["redis"]);
     let server = ["redis:7", "redis-server", "--protected-mode", "no", "--cluster-enabled", "yes"];
@@ -60,7 +58,6 @@ fn postgres_takes_its_password_from_a_secret() {
 }
 
 #[test]
-#[ignore = "a large image"]
 fn mariadb_keeps_its_tables() {
     let machine = Machine::with("mariadb", &["mariadb"]);
     let mount = "type=volume,source=tables,target=/var/lib/mysql";
@@ -80,7 +77,6 @@ fn mariadb_keeps_its_tables() {
 
 /// It runs as nobody and writes into its volume.
 #[test]
-#[ignore = "a large image"]
 fn prometheus_keeps_its_samples() {
     let machine = Machine::with("prom", &["prometheus"]);
     let mount = "type=volume,source=samples,target=/prometheus";
@@ -98,7 +94,6 @@ fn prometheus_keeps_its_samples() {
 
 /// The broker, through its management API: a durable queue with a message.
 #[test]
-#[ignore = "a large image"]
 fn rabbitmq_keeps_its_messages() {
     let machine = Machine::with("rabbit", &["rabbitmq"]);
     let mount = "type=volume,source=queues,target=/var/lib/rabbitmq";

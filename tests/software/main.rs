@@ -1,8 +1,7 @@
 //! Other people's software: each image is run as its manual says, gets real requests, is killed,
 //! restarted, updated and stopped, and must have its data each time.
 //!
-//! `cargo xtask images` makes the images. The tests that are ignored take too long for every run:
-//! `cargo xtask test --software` runs all.
+//! The suites `software`, `data` and `docker` of `cargo xtask test` build the images and run these tests.
 
 mod apps;
 mod data;

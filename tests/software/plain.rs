@@ -15,7 +15,6 @@ fn a_static_program_from_scratch() {
 /// 32-bit programs of a distribution that is no longer cared for.
 #[test]
 #[cfg(target_arch = "x86_64")]
-#[ignore = "minutes with the other images"]
 fn an_old_system_for_32_bits() {
     let machine = Machine::with("old", &["old"]);
     machine.create("past", &["--publish", "80:8000", "old:2.7"]);

@@ -132,7 +132,6 @@ volumes: {wordpress: , db: }
 ";
 
 #[test]
-#[ignore = "two large images"]
 fn wordpress_is_deployed_from_its_compose_file() {
     let machine = Machine::several("blog", 3, &["mariadb", "wordpress", "nginx"]);
     let compose = machine.file("compose.yaml", BLOG).display().to_string();
@@ -200,7 +199,6 @@ volumes: {names: }
 
 /// What people ask for on one node is done on another.
 #[test]
-#[ignore = "minutes with the other images"]
 fn a_queue_is_deployed_from_its_compose_file() {
     let machine = Machine::several("queue", 3, &["redis", "guestbook"]);
     let compose = machine.file("compose.yaml", QUEUE).display().to_string();

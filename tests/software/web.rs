@@ -12,7 +12,6 @@ const PROXY: &str = "defaults\n  mode http\n  timeout connect 2s\n  timeout clie
 
 /// haproxy, which is no root and listens on port 80, in front of httpd.
 #[test]
-#[ignore = "minutes with the other images"]
 fn haproxy_in_front_of_httpd() {
     let machine = Machine::with("proxy", &["httpd", "haproxy"]);
     machine.create("pages", &["--publish", "8080:80", "httpd:1"]);

@@ -157,8 +157,7 @@ pub fn load_programs(lab: &cluster_lab::Lab, name: &str, programs: &[&str]) {
 
 /// busybox, and files of this machine at the same paths.
 fn load_box(lab: &cluster_lab::Lab, name: &str, files: &[&str]) {
-    let program = std::fs::read("/usr/bin/busybox").or_else(|_| std::fs::read("/bin/busybox"));
-    let program = program.expect("busybox: install the Debian package busybox-static");
+    let program = std::fs::read(cluster_test_programs::require("busybox")).expect("busybox");
     let mut layer = tar::Builder::new(Vec::new());
     let mut add = |path: &str, bytes: &[u8]| {
         let mut header = tar::Header::new_gnu();

@@ -60,7 +60,7 @@ fn public_queries() -> Vec<String> {
 
 #[test]
 fn the_rules_fire_as_their_tests_say() {
-    let mut promtool = Command::new("promtool");
+    let mut promtool = Command::new(cluster_test_programs::require("promtool"));
     let ran = promtool.args(["test", "rules"]).arg(deployed("rules.test.yml")).output();
     let ran = ran.expect("promtool starts");
     assert!(ran.status.success(), "{ran:?}");

@@ -27,7 +27,7 @@ impl<'a> Prometheus<'a> {
     pub fn start(cluster: &'a Cluster, config: &Path) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let line = [
-            "prometheus".to_owned(),
+            cluster_test_programs::require("prometheus"),
             format!("--config.file={}", config.display()),
             format!("--storage.tsdb.path={}", folder.path().join("data").display()),
             format!("--web.listen-address={ADDRESS}"),

@@ -43,7 +43,8 @@ impl Api {
 
     /// Debian's `docker`, or the program that `CLUSTER_TEST_DOCKER` names, with no settings of the user's.
     pub fn command(&self, args: &[&str]) -> Command {
-        let program = std::env::var_os("CLUSTER_TEST_DOCKER").unwrap_or("/usr/bin/docker".into());
+        let program = std::env::var("CLUSTER_TEST_DOCKER")
+            .unwrap_or_else(|_| cluster_test_programs::require("docker"));
         let mut command = Command::new("timeout");
         command.arg("120").arg(program).args(["--host", &self.host()]).args(args);
         command.env("DOCKER_CONFIG", self.folder.path()).stdin(Stdio::null());

@@ -65,7 +65,8 @@ impl Swarm {
     /// Runs the tasks of one tag, and returns how many of them changed something.
     fn play(&self, tag: &str, release: u32) -> usize {
         let playbook = self.file("playbook.yaml", include_str!("clients/playbook.yaml"));
-        let variables = json!({ "release": release }).to_string();
+        let docker = cluster_test_programs::require("docker");
+        let variables = json!({ "release": release, "docker_program": docker }).to_string();
         let mut ansible = self.client("ansible-playbook");
         ansible.args([&playbook, "--diff", "--tags", tag, "--extra-vars", &variables]);
         ansible.env("ANSIBLE_COLLECTIONS_PATH", tools().join("ansible"));
@@ -80,14 +81,14 @@ impl Swarm {
 
 fn tools() -> PathBuf {
     let folder = install::bin_dir().with_file_name("tools/docker-clients");
-    assert!(folder.exists(), "{} is missing; `cargo xtask test` installs it", folder.display());
+    assert!(folder.exists(), "{} is missing; the suite `docker` installs it", folder.display());
     folder
 }
 
 /// Stands in for Alpine: it has the programs that docker-py's tests run.
 fn busybox() -> Image {
     let mut layer = tar::Builder::new(Vec::new());
-    let mut program = File::open("/bin/busybox").expect("the Debian package busybox-static");
+    let mut program = File::open(cluster_test_programs::require("busybox")).unwrap();
     layer.append_file("bin/busybox", &mut program).unwrap();
     for name in ["cat", "echo", "ls", "sh", "sleep", "true"] {
         let mut header = tar::Header::new_gnu();

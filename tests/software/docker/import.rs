@@ -115,7 +115,8 @@ fn state(docker: &Dockerd<'_>) -> String {
     let script = "for kind in service secret config network volume image node; do docker $kind ls -q | sort; done
         docker service inspect --format '{{json .Spec}}' $(docker service ls -q | sort)
         docker inspect --format '{{.Id}} {{.State.StartedAt}} {{.ExecIDs}}' blog_db_1 blog_web_1 lone; docker ps -aq";
-    docker.on_machine(&["sh", "-ec", &script.replace("docker ", "/usr/bin/docker ")])
+    let program = cluster_test_programs::require("docker");
+    docker.on_machine(&["sh", "-ec", &script.replace("docker ", &format!("{program} "))])
 }
 
 fn each_finding_has_its_line(machine: &Machine, docker: &Dockerd<'_>) {

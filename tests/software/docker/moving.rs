@@ -182,7 +182,8 @@ fn a_stack_loses_no_row_although_each_step_of_its_move_and_its_return_is_killed(
     let has_all = || (has_all_rows(&writer, Instant::now()), counter.goes_on(Instant::now()));
     let (go, back) = (["shop", "--go"], ["shop", "--back"]);
     let spec = || docker.inspect(&["service", "inspect", "shop_db"])["Spec"].take();
-    let images = || docker.on_machine(&["sh", "-c", "/usr/bin/docker images --quiet --all | sort"]);
+    let list = format!("{} images --quiet --all | sort", cluster_test_programs::require("docker"));
+    let images = || docker.on_machine(&["sh", "-c", &list]);
     let (old_spec, old_images) = (spec(), images());
 
     let other = cluster.lab().folder().join("other");
@@ -234,7 +235,6 @@ fn a_stack_loses_no_row_although_each_step_of_its_move_and_its_return_is_killed(
 
 /// It prints what docs/benchmarks.md says of moves.
 #[test]
-#[ignore = "a gigabyte of rows"]
 fn a_large_database_and_a_server_without_data_are_back_within_a_minute() {
     let cluster = Cluster::bare("move-large", 1, 2, |options| options.disk = Some(DISK));
     let (swarm, database) = open_shop(&cluster);

@@ -31,8 +31,11 @@ fn a_task_may_do_what_its_service_was_granted_through_restarts_and_failures() {
         &cluster,
         &format!(
             "service create --name tool --docker-api discover --read-only --user 65534 \
-             --on-disconnect wait --stop-grace-period 0s {PROGRAMS} --entrypoint {} links:1 {}",
-            SLEEP[0], SLEEP[1]
+             --on-disconnect wait --stop-grace-period 0s {PROGRAMS} \
+             --mount type=bind,source={},target=/docker,readonly --entrypoint {} links:1 {}",
+            cluster_test_programs::require("docker"),
+            SLEEP[0],
+            SLEEP[1]
         ),
     );
     let (tasks, socket) = (cluster.running("tool"), socket_of_sleep(&cluster));
@@ -167,7 +170,7 @@ fn good(cluster: &Cluster, line: &str) -> String {
 
 /// Debian's `docker` in the task of `tool`.
 fn docker(cluster: &Cluster, line: &str) -> Ran {
-    cluster.ctl(&words(&format!("exec tool /usr/bin/docker -H unix:///var/run/docker.sock {line}")))
+    cluster.ctl(&words(&format!("exec tool /docker -H unix:///var/run/docker.sock {line}")))
 }
 
 #[track_caller]

@@ -9,13 +9,12 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use cluster_test_programs::{require, search_path};
 use cluster_tests::{Cluster, Ran, until};
 use serde_json::{Value, json};
 
 use crate::machine::PATIENCE;
 
-/// Debian's, whatever else comes first in the path.
-const DOCKER: &str = "/usr/bin/docker";
 const COMPOSE: &str = "/usr/bin/docker-compose";
 
 /// The `dockerd` of one machine.
@@ -86,8 +85,10 @@ impl<'a> Dockerd<'a> {
     fn spawn(&self) {
         let path = self.file("docker.json").display().to_string();
         let log = File::create(self.file("docker.log")).expect("its log");
-        let line = ["setsid", "--fork", "/usr/sbin/dockerd", "--config-file", &path];
+        let line = ["setsid", "--fork", &require("dockerd"), "--config-file", &path];
         let mut command = self.cluster.lab().command(&self.node, &line).expect("the machine is on");
+        // It starts containerd and its other helpers by name.
+        command.env("PATH", search_path());
         // Else a Swarm asks the registry before each task.
         command.env("DOCKER_SERVICE_PREFER_OFFLINE_IMAGE", "1");
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("its log")).stderr(log);
@@ -130,17 +131,17 @@ impl<'a> Dockerd<'a> {
 
     /// Runs `docker` on its machine.
     pub fn docker(&self, args: &[&str]) -> Ran {
-        self.run(&[&[DOCKER], args].concat(), b"")
+        self.run(&[&[require("docker").as_str()], args].concat(), b"")
     }
 
     /// Runs `docker`, which must succeed; returns what it printed, trimmed.
     pub fn good(&self, args: &[&str]) -> String {
-        self.on_machine(&[&[DOCKER], args].concat())
+        self.on_machine(&[&[require("docker").as_str()], args].concat())
     }
 
     /// The same with bytes on its standard input, as for `secret create NAME -`.
     pub fn feed(&self, args: &[&str], input: &[u8]) -> String {
-        self.must_succeed(&[&[DOCKER], args].concat(), input)
+        self.must_succeed(&[&[require("docker").as_str()], args].concat(), input)
     }
 
     /// The one object that `docker ARGS` prints, as for `service inspect web`.

@@ -31,7 +31,7 @@ impl S3 {
 
     /// `python` has moto.
     pub fn start(python: &Path) -> Self {
-        assert!(python.exists(), "{} is missing; `cargo xtask test` installs it", python.display());
+        assert!(python.exists(), "{} is missing; the suite `data` installs it", python.display());
         let folder = tempfile::tempdir().expect("a folder");
         let socket = format!("unix://{}/socket", folder.path().display());
         let mut command = Command::new("unshare");
@@ -91,12 +91,11 @@ impl Sftp {
              Subsystem sftp internal-sftp\nForceCommand internal-sftp\n"
         );
         fs::write(home.join("settings"), settings).expect("its settings");
-        // The command has mounts of its own, and sshd insists on an empty folder in /run.
-        let line = format!(
-            "mount -t tmpfs -o mode=755 run /run && mkdir /run/sshd && \
-             exec /usr/sbin/sshd -D -E {shown}/log -f {shown}/settings"
-        );
-        let (server, address) = serve(lab, &["sh", "-c", &line], SFTP_PORT);
+        // A command of the lab has its own mount namespace.
+        let script = cluster_test_programs::sshd_script();
+        let (log, settings) = (format!("{shown}/log"), format!("{shown}/settings"));
+        let line = ["sh", "-c", &script, "sshd", "-D", "-E", &log, "-f", &settings];
+        let (server, address) = serve(lab, &line, SFTP_PORT);
         let key = Command::new("base64").arg("-w0").arg(home.join("user")).output();
         let key = String::from_utf8(key.expect("base64 starts").stdout).expect("text");
         let host = fs::read_to_string(home.join("host.pub")).expect("a key");

@@ -42,16 +42,15 @@ pub struct Target {
     pub test: bool,
 }
 
-/// All programs and tests, built at once: whoever selects less with the same first words gets the same crates,
-/// since packages decide together which features are on.
-pub const EVERYTHING: [&str; 5] = ["build", "--workspace", "--lib", "--bins", "--tests"];
+/// The start of a command that builds with the optimised profile `sim`. It always names both packages, so that their
+/// dependencies get the same features and are built once.
+pub const BUILD_OPTIMISED: [&str; 4] =
+    ["build", "--profile=sim", "--package=cluster-sim", "--package=cluster-growth"];
 
-/// Builds one program as [`EVERYTHING`] does, and returns its path.
-pub fn program(name: &str) -> Result<PathBuf> {
-    // The features of tests are on only where a test is built.
-    let one = ["build", "--workspace", "--bin", name, "--test", "simulation"];
-    run(&mut cargo(one))?;
-    Ok(metadata()?.target_directory.join("debug").join(name))
+/// Builds one program with [`BUILD_OPTIMISED`], and returns its path.
+pub fn optimised_program(name: &str) -> Result<PathBuf> {
+    run(cargo(BUILD_OPTIMISED).args(["--bin", name]))?;
+    Ok(metadata()?.target_directory.join("sim").join(name))
 }
 
 /// Reads the workspace members; respects `CARGO_TARGET_DIR` and cargo's configuration.

@@ -34,13 +34,14 @@ const SMALL: [&str; 1] = ["-Zxz"];
 /// For packages that are looked at and thrown away.
 const QUICK: [&str; 2] = ["-Zgzip", "-z1"];
 pub const TOOLS: &[Tool] = &[
+    Tool { program: "git", package: "git", purpose: "the date of the packages" },
     Tool { program: "strip", package: "binutils", purpose: "making programs smaller" },
     Tool { program: "dpkg-shlibdeps", package: "dpkg-dev", purpose: "finding what packages need" },
     Tool { program: "objdump", package: "binutils", purpose: "finding which C library they need" },
     Tool { program: "lintian", package: "lintian", purpose: "judging packages" },
 ];
 /// The tools that pack, without those that check.
-const PACKING: &[Tool] = TOOLS.split_at(2).0;
+const PACKING: &[Tool] = TOOLS.split_at(3).0;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -51,24 +52,26 @@ pub struct Args {
     #[arg(long, default_value_t = 1, value_name = "NUMBER")]
     revision: u32,
     /// Pack the programs in this folder instead of building them, keep no package, and have systemd of a fresh
-    /// Debian 12 run a service with what they install: the tests do it.
+    /// Debian 12 run a service with what they install: the tests do it. Without a value, the debug build is packed.
     #[arg(long, value_name = "FOLDER", conflicts_with = "check")]
-    programs: Option<PathBuf>,
+    programs: Option<Option<PathBuf>>,
     /// Only pack, without xz and without checks, into this directory: for `vm-lab up --packages`.
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "check")]
     quick: Option<PathBuf>,
 }
 
 pub fn run(args: &Args) -> Result<()> {
+    let metadata = cargo::metadata()?;
+    let debug = || metadata.target_directory.join("debug");
+    let programs = args.programs.clone().map(|folder| folder.unwrap_or_else(debug));
     if let Some(directory) = &args.quick {
-        return quick(args.programs.as_deref(), args.revision, directory);
+        return quick(programs.as_deref(), args.revision, directory);
     }
     let mut phases = Phases::new();
     phases.run("set-up", || setup::programs(&[TOOLS]))?;
-    let metadata = cargo::metadata()?;
     let fresh = tempfile::tempdir().context("making a folder")?;
     let revision = |number: u32| Ok(format!("{}-{number}", version(&metadata)?)) as Result<String>;
-    if let Some(programs) = &args.programs {
+    if let Some(programs) = &programs {
         let make = || pack(&metadata, programs, &revision(args.revision)?, &QUICK, fresh.path());
         let debs = phases.run("packages", make)?;
         phases.run("lintian", || lint(&debs))?;

@@ -2,7 +2,7 @@
 //!
 //! Three managers, three workers, two replicas of a web app from a registry on port 80; then one container is
 //! killed, one worker loses power, the leader loses power; each time the clock runs until all is
-//! well again. Then programs of others run on what is left of the cluster. In the end everything is
+//! well again. With `--software`, third-party programs then run on what is left of the cluster. In the end everything is
 //! removed, and that nothing is left is checked.
 
 mod software;
@@ -38,6 +38,9 @@ pub struct Args {
     /// Build the programs optimised, as users get them: longer to build, shorter waits.
     #[arg(long, conflicts_with = "bin_dir")]
     release: bool,
+    /// Also build images of nginx, PostgreSQL and a Python application, and run them on the cluster.
+    #[arg(long)]
+    software: bool,
     /// Leave the lab running at the end; `clusterctl lab down --name demo` removes it.
     #[arg(long)]
     keep: bool,
@@ -49,7 +52,8 @@ pub fn run(args: &Args) -> Result<()> {
     let speed = if args.release { Speed::OfRunning } else { Speed::OfBuilding };
     let bin_dir = phases.run("build", || Cluster::build(args.bin_dir.as_deref(), speed))?;
     let archive = phases.run("image", image::build)?;
-    let others = phases.run("images of software", || images::build(software::IMAGES))?;
+    let build_images = || phases.run("images of software", || images::build(software::IMAGES));
+    let others = args.software.then(build_images).transpose()?;
 
     interrupt::remove_labs(&[NAME])?;
     let begin = Instant::now();
@@ -61,7 +65,8 @@ pub fn run(args: &Args) -> Result<()> {
     Lab::remove_in(&options.base, NAME).context("removing an earlier lab")?;
     let cluster = Cluster::with(&options)?;
     told(begin.elapsed(), "all six are ready");
-    let told_story = story(&cluster).and_then(|()| software::story(&cluster, &others));
+    let told_story = story(&cluster)
+        .and_then(|()| others.map_or(Ok(()), |archives| software::story(&cluster, &archives)));
     if told_story.is_err() {
         let folder = cargo::metadata()?.target_directory.join("demo-logs");
         cluster.save_logs(&folder)?;
@@ -80,6 +85,11 @@ pub fn run(args: &Args) -> Result<()> {
     removed?;
     told(step.elapsed(), "no process, namespace, mount or cgroup is left behind");
     println!("\nThe story took {:.1} s.", begin.elapsed().as_secs_f64());
+    if !args.software {
+        println!(
+            "`cargo xtask demo --software` also runs nginx, PostgreSQL and a Python application."
+        );
+    }
     Ok(())
 }
 

@@ -30,8 +30,6 @@ use crate::cargo;
 use crate::phases::seconds;
 use crate::setup::{self, Tool};
 
-pub use self::recipes::{DATABASES, FEW};
-
 /// Goes up when the same recipe gives another image.
 const EDITION: u32 = 1;
 pub const TOOLS: &[Tool] = &[

@@ -11,6 +11,7 @@ use crate::cargo;
 use crate::setup::{self, Tool};
 
 pub const TOOLS: &[Tool] = &[
+    Tool { program: "git", package: "git", purpose: "listing the files of the repository" },
     Tool { program: "shellcheck", package: "shellcheck", purpose: "checking shell scripts" },
     Tool { program: "systemd-analyze", package: "systemd", purpose: "checking systemd units" },
 ];

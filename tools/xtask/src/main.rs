@@ -37,7 +37,7 @@ struct Cli {
 enum Command {
     /// Build everything, start a cluster on this machine and watch it repair itself.
     Demo(demo::Args),
-    /// Set up what is missing, then run every test.
+    /// Set up what is missing, then run the default tests or the named suites.
     Test(test::Args),
     /// The part of `vm-lab cargo-test` that runs inside the machine.
     #[command(hide = true)]
@@ -60,6 +60,8 @@ enum Command {
     Images(images::Args),
     /// Build Debian packages of managers, workers and clusterctl, and check them.
     Deb(deb::Args),
+    /// Check the licences, versions and sources of dependencies against deny.toml.
+    Dependencies,
     /// Check shell scripts and systemd units.
     Lint,
     /// A cluster on virtual machines of this computer: up, test, down.
@@ -86,6 +88,7 @@ fn main() -> ExitCode {
         Command::Image => image::run(),
         Command::Images(args) => images::run(&args),
         Command::Deb(args) => deb::run(&args),
+        Command::Dependencies => verify::dependencies::check(true),
         Command::Lint => lint::run(),
         Command::VmLab(args) => vm_lab::run(&args),
         Command::Tidy => tidy::run(),

@@ -38,7 +38,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    let program = cargo::program("cluster-sim")?;
+    let program = cargo::optimised_program("cluster-sim")?;
     if let Some(seeds) = args.mutants {
         return mutants(&program, seeds);
     }

@@ -1,51 +1,180 @@
-//! `cargo xtask test`: from a fresh clone to a tested one, with all set-up.
+//! `cargo xtask test`: sets up, builds and runs the default tests, or the selected suites.
 
 mod panics;
 mod programs;
+mod report;
 mod runner;
+mod selection;
 mod skipped;
+mod suites;
 
 use std::fs;
 use std::path::Path;
-use std::thread;
+use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use serde::{Deserialize, Serialize};
 
-use crate::cargo;
-use crate::deb;
-use crate::image;
-use crate::images;
-use crate::lint;
 use crate::phases::Phases;
-use crate::setup;
-use crate::tidy;
-use crate::verify;
+use crate::{cargo, image, setup, tidy, verify};
 
 pub use self::programs::{Program, build};
-use self::runner::{Group, Job, Tally};
+use self::report::Report;
+use self::runner::{Job, Load};
+use self::suites::{DEFAULT, SUITES, Suite};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Run only tests whose name contains one of these.
+    /// Run only tests whose name contains one of these. Without --suite, all suites are searched.
     filters: Vec<String>,
-    /// Make all images of other people's software, and run only the tests of these.
+    /// Run these suites instead of the default tests.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = suite_names())]
+    suite: Vec<String>,
+    /// Run the default tests and all suites, including the virtual machines.
+    #[arg(long, conflicts_with = "suite")]
+    all: bool,
+    /// Also run one further suite, which is chosen in rotation by the number of commits. It needs a clone with the whole history.
+    #[arg(long, conflicts_with_all = ["all", "filters"])]
+    rotate: bool,
+    /// Print the suite and the name of each selected test instead of running it.
     #[arg(long)]
-    software: bool,
-    /// Also fail for any warning, clippy's too, for crates that deny.toml refuses, and for tests that are skipped.
+    list: bool,
+    /// Also fail for unformatted code, for warnings of rustc and clippy, and for unexpectedly skipped tests.
     #[arg(long)]
     strict: bool,
+    /// The option of 0.3.0 for `--suite software,data,docker`.
+    #[arg(long, hide = true)]
+    software: bool,
+}
+
+fn suite_names() -> PossibleValuesParser {
+    let describe = |suite: &&Suite| PossibleValue::new(suite.name).help(suite.description);
+    SUITES.iter().map(describe).collect::<Vec<_>>().into()
+}
+
+impl Args {
+    fn suites(&self) -> Result<Vec<&'static Suite>> {
+        let mut names: Vec<&str> = self.suite.iter().map(String::as_str).collect();
+        if self.software {
+            names.extend(["software", "data", "docker"]);
+        }
+        if self.all || (names.is_empty() && !self.filters.is_empty()) {
+            return Ok(SUITES.to_vec());
+        }
+        if names.is_empty() {
+            names.push(DEFAULT.name);
+        }
+        if self.rotate {
+            names.push(selection::in_rotation(commit_count()?).name);
+        }
+        Ok(SUITES.iter().copied().filter(|suite| names.contains(&suite.name)).collect())
+    }
+
+    /// Filters select only tests, because a short one would otherwise start a command that takes an hour.
+    fn commands(&self, suite: &Suite) -> &'static [&'static str] {
+        if self.filters.is_empty() { suite.commands } else { &[] }
+    }
+
+    fn selects(&self, name: &str) -> bool {
+        self.filters.is_empty() || self.filters.iter().any(|filter| name.contains(filter.as_str()))
+    }
+}
+
+fn commit_count() -> Result<usize> {
+    let output = Command::new("git").args(["rev-list", "--count", "HEAD"]).output();
+    let output = output.context("running git, which --rotate needs")?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "--rotate cannot count the commits: {}", error.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).trim().parse()?)
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    let mut phases = Phases::new();
-    let programs = match args.software {
-        true => software(&mut phases)?,
-        false => everything(args, &mut phases)?,
-    };
-    let tally = phases.run("tests", || tests(&programs, args))?;
-    println!("test: {tally}; {}", phases.summary());
-    tally.verdict(args.strict)
+    let (mut phases, mut report) = (Phases::new(), Report::default());
+    let outcome = run_phases(args, &mut phases, &mut report);
+    if args.list {
+        return outcome;
+    }
+    print!("\n{}", phases.table());
+    report.print(&cargo::metadata()?.target_directory.join("test-times.txt"))?;
+    outcome.and(report.verdict(args.strict))
+}
+
+fn run_phases(args: &Args, phases: &mut Phases, report: &mut Report) -> Result<()> {
+    let suites = args.suites()?;
+    if !setup::is_root() && !args.list {
+        let wants_suite = args.filters.is_empty() && suites.iter().any(|it| !it.is_default());
+        ensure!(
+            !wants_suite && !args.strict,
+            "suites and --strict need root; {}",
+            setup::BECOME_ROOT
+        );
+    } else if !args.list {
+        phases.run("set-up", || setup::ensure(DEFAULT.tools))?;
+    }
+    phases.run("tidy", tidy::run_without_warnings)?;
+    if args.strict {
+        phases.run("format", verify::format)?;
+    }
+    let mut tests = Vec::new();
+    if suites.iter().any(|suite| !suite.tests.is_empty()) {
+        let programs = phases.run("build", || {
+            image::build()?;
+            programs::build(args.strict)
+        })?;
+        tests = selection::assign(programs::list(&programs)?)?;
+    }
+    tests.retain(|(suite, test)| {
+        suites.iter().any(|it| it.name == suite.name) && args.selects(&test.full_name())
+    });
+    if args.list {
+        tests.iter().for_each(|(suite, test)| println!("{:10} {}", suite.name, test.full_name()));
+        for suite in suites {
+            args.commands(suite).iter().for_each(|line| println!("{:10} xtask {line}", suite.name));
+        }
+        return Ok(());
+    }
+    for suite in suites {
+        let own = tests.iter().filter(|(owner, _)| owner.name == suite.name);
+        let jobs = own.map(|(_, test)| Job::from(test.clone())).collect();
+        // A suite that cannot be set up does not keep the others from running.
+        if let Err(error) = run_suite(suite, jobs, args, phases, report) {
+            report.add_failure(format!("suite {}: {error:#}", suite.name));
+        }
+    }
+    Ok(())
+}
+
+fn run_suite(
+    suite: &Suite,
+    mut jobs: Vec<Job>,
+    args: &Args,
+    phases: &mut Phases,
+    report: &mut Report,
+) -> Result<()> {
+    if !setup::is_root() {
+        let needs_root = |job: &mut Job| !suite.is_default() || suites::needs_root(&job.name);
+        report.without_root.extend(jobs.extract_if(.., needs_root).map(|job| job.name));
+    }
+    if !jobs.is_empty() && !suite.is_default() {
+        phases.run(&format!("{}: set-up", suite.name), || {
+            setup::ensure(suite.tools)?;
+            (suite.prepare)(&mut jobs)
+        })?;
+    }
+    if !jobs.is_empty() {
+        phases.run(&format!("{}: tests", suite.name), || {
+            runner::run(jobs, !suite.is_default(), report);
+            Ok(())
+        })?;
+    }
+    let xtask = cargo::metadata()?.target_directory.join("debug/xtask");
+    for line in args.commands(suite) {
+        let run = || cargo::run(Command::new(&xtask).args(line.split(' ')));
+        let passed = phases.run(&format!("{}: xtask {line}", suite.name), run).is_ok();
+        report.add_command(line, passed);
+    }
+    Ok(())
 }
 
 /// Tests that were built on another computer.
@@ -59,111 +188,13 @@ pub struct Plan {
 pub fn run_prebuilt(file: &Path) -> Result<()> {
     let text = fs::read(file).with_context(|| format!("reading {}", file.display()))?;
     let Plan { programs, filters } = serde_json::from_slice(&text).context("reading the plan")?;
-    let mut jobs: Vec<Job> = programs::list(&programs, false)?.into_iter().map(Job::from).collect();
+    let mut jobs: Vec<Job> = programs::list(&programs)?.into_iter().map(Job::from).collect();
     jobs.retain(|job| filters.iter().any(|filter| job.name.contains(filter.as_str())));
-    for job in jobs.iter_mut().filter(|job| job.group == Group::Clusters) {
-        job.group = Group::Alone;
+    for job in &mut jobs {
+        job.load = if job.load == Load::Light { Load::Compute } else { Load::Exclusive };
     }
-    let tally = runner::run(jobs, &file.with_file_name("test-times.txt"))?;
-    println!("test: {tally}");
-    tally.verdict(false)
-}
-
-fn everything(args: &Args, phases: &mut Phases) -> Result<Vec<Program>> {
-    let tools = [
-        setup::LAB,
-        setup::TESTS,
-        setup::HTTP,
-        setup::VISITORS,
-        setup::DATA,
-        setup::MONITORING,
-        setup::DOCKER,
-        setup::python::TOOLS,
-        setup::VALGRIND,
-        setup::firewalls(),
-        lint::TOOLS,
-        images::TOOLS,
-        deb::TOOLS,
-    ];
-    phases.run("set-up", || setup::ensure(&tools))?;
-    // What costs nothing comes first: if it is broken, the rest is moot.
-    phases.run("tidy", tidy::run)?;
-    phases.run("scripts and units", lint::run)?;
-    if args.strict || verify::has("fmt") {
-        phases.run("format", verify::format)?;
-    } else {
-        eprintln!("==> format: skipped, rustfmt is not installed (`rustup component add rustfmt`)");
-    }
-    if args.strict {
-        phases.run("dependencies", || verify::dependencies::check(true))?;
-    }
-    phases.run("image", || image::build().map(drop))?;
-    thread::scope(|scope| {
-        // Packages are fetched and unpacked while crates are built.
-        let images = scope.spawn(|| {
-            setup::docker_clients::ensure()?;
-            setup::python::moto()?;
-            setup::python::otlp()?;
-            setup::conda::traefik()?;
-            images::build(&[images::FEW, images::DATABASES].concat())
-        });
-        let programs = phases.run("build", || programs::build(args.strict));
-        let images = phases.run("images of software", || {
-            images.join().unwrap_or_else(|_| bail!("the thread that makes images panicked"))
-        });
-        let programs = programs?;
-        images.map(|_| programs)
-    })
-}
-
-/// Also what every run leaves out because it takes long.
-fn software(phases: &mut Phases) -> Result<Vec<Program>> {
-    phases.run("set-up", || {
-        setup::ensure(&[
-            setup::LAB,
-            setup::TESTS,
-            setup::DATA,
-            setup::MONITORING,
-            setup::DOCKER,
-            setup::python::TOOLS,
-        ])?;
-        setup::docker_clients::ensure()?;
-        setup::conda::traefik()?;
-        setup::python::moto()
-    })?;
-    let mut programs = phases.run("build", || programs::build(false))?;
-    programs.retain(|program| program.target == "software");
-    phases.run("images", || images::build(&[]).map(drop))?;
-    Ok(programs)
-}
-
-fn tests(programs: &[Program], args: &Args) -> Result<Tally> {
-    let target = cargo::metadata()?.target_directory;
-    // The longest first.
-    let mut jobs = if args.software { Vec::new() } else { own(&target).to_vec() };
-    jobs.extend(programs::list(programs, args.software)?.into_iter().map(Job::from));
-    let is_wanted = |name: &str| args.filters.iter().any(|filter| name.contains(filter.as_str()));
-    jobs.retain(|job| args.filters.is_empty() || is_wanted(&job.name));
-    runner::run(jobs, &target.join("test-times.txt"))
-}
-
-/// Commands of this program that are tests, on what the build has made.
-fn own(target: &Path) -> [Job; 2] {
-    let programs = target.join("debug");
-    let job = |name: &str, group, args: &[&str], path| {
-        let mut args: Vec<_> = args.iter().map(Into::into).collect();
-        args.push(path);
-        Job {
-            name: format!("xtask {name}"),
-            group,
-            program: programs.join("xtask"),
-            args,
-            folder: ".".into(),
-        }
-    };
-    let counts = programs.join("cluster-counts").into();
-    [
-        job("packages", Group::Pure, &["deb", "--programs"], programs.clone().into()),
-        job("instructions", Group::Patient, &["bench", "check", "--program"], counts),
-    ]
+    let mut report = Report::default();
+    runner::run(jobs, true, &mut report);
+    report.print(&file.with_file_name("test-times.txt"))?;
+    report.verdict(false)
 }

@@ -20,12 +20,21 @@ struct Findings {
 }
 
 pub fn run() -> Result<()> {
+    check(true)
+}
+
+/// Prints only the problems, because a test run should not begin with advice about long files.
+pub fn run_without_warnings() -> Result<()> {
+    check(false)
+}
+
+fn check(print_warnings: bool) -> Result<()> {
     let metadata = cargo::metadata()?;
     let mut findings = Findings::default();
     layers::check(&metadata, &mut findings);
     files::check(&metadata, &mut findings)?;
     links::check(&metadata, &mut findings)?;
-    for warning in &findings.warnings {
+    for warning in findings.warnings.iter().filter(|_| print_warnings) {
         eprintln!("warning: {warning}");
     }
     for problem in &findings.problems {

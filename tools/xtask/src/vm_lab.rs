@@ -1,8 +1,8 @@
 //! `cargo xtask vm-lab`: a cluster on virtual machines of this computer, and a drill on it.
 //!
 //! The machines are `tools/vmlab`'s. Here is what makes a cluster of them, with the packages and
-//! the scripts that users of `deploy/vagrant` run as well, and the drill. Not part of `cargo xtask test`:
-//! without hardware virtualisation all of it takes minutes.
+//! the scripts that users of `deploy/vagrant` run as well, and the drill. It is also the suite `vm` of
+//! `cargo xtask test`.
 
 mod client;
 mod drill;

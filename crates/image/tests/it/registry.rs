@@ -1,6 +1,5 @@
 //! A real registry: Debian's `docker-registry`, on loopback.
 
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,7 @@ use oci_client::{Client, RegistryOperation};
 
 use crate::fixture::{Fresh, Tar, TestImage, gzip, reference, zstd};
 
-const PROGRAM: &str = "/usr/bin/docker-registry";
+const PROGRAM: &str = "docker-registry";
 /// Password `open sesame`.
 const HTPASSWD: &str = "ali:$2y$05$abcdefghijklmnopqrstuupx2xBUC4954936wVIjyyPHmUBFu0wCW\n";
 
@@ -39,10 +38,7 @@ impl Drop for Registry {
 impl Registry {
     /// `None` where the program is not installed.
     async fn start(wanted: Wanted) -> Option<Self> {
-        if !Path::new(PROGRAM).exists() {
-            eprintln!("SKIPPED: {PROGRAM} is missing; apt-get install docker-registry");
-            return None;
-        }
+        cluster_test_programs::find_or_skip(PROGRAM)?;
         for _ in 0..5 {
             if let Some(registry) = Self::try_start(wanted).await {
                 return Some(registry);
@@ -76,7 +72,7 @@ impl Registry {
         std::fs::write(dir.path().join("key"), signed.signing_key.serialize_pem()).unwrap();
         let file = dir.path().join("config.yml");
         std::fs::write(&file, config).unwrap();
-        let child = Command::new(PROGRAM)
+        let child = Command::new(cluster_test_programs::require(PROGRAM))
             .arg("serve")
             .arg(&file)
             .stdout(Stdio::null())

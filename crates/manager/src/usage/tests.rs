@@ -81,10 +81,9 @@ fn a_worker_counts_once_with_its_newest_numbers_and_what_is_missing_is_told() {
 fn promtool_finds_nothing_wrong_with_the_leaders_metrics() {
     let mut measured = Measured::default();
     [1, 2].into_iter().for_each(|node| measured.take(answer(node, 0, 2, 1)));
-    let mut promtool = Program::new("promtool");
-    let Ok(mut promtool) = promtool.args(["check", "metrics"]).stdin(Stdio::piped()).spawn() else {
-        return eprintln!("SKIPPED: promtool is not installed");
-    };
+    let Some(program) = cluster_test_programs::find_or_skip("promtool") else { return };
+    let mut promtool = Program::new(program);
+    let mut promtool = promtool.args(["check", "metrics"]).stdin(Stdio::piped()).spawn().unwrap();
     promtool.stdin.take().unwrap().write_all(render(&state(), &measured).as_bytes()).unwrap();
     assert!(promtool.wait().unwrap().success());
 }

@@ -1,4 +1,4 @@
-//! S3 by moto and SFTP by OpenSSH, which `cargo xtask test` installs.
+//! S3 by moto and SFTP by OpenSSH, which the suite `data` sets up.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,6 @@ use tokio::process::Command;
 use crate::{LABEL, at, dumped};
 
 pub const KEYS: &str = "AWS_ACCESS_KEY_ID=testing-id\nAWS_SECRET_ACCESS_KEY=testing-secret\n";
-const SSHD: &str = "/usr/sbin/sshd";
 
 async fn round_trip(repository: &Repository) {
     assert_eq!(repository.open().await.unwrap(), []);
@@ -65,7 +64,7 @@ fn key(folder: &Path, name: &str) -> PathBuf {
 
 #[tokio::test]
 async fn sftp_takes_its_keys_from_the_credentials_and_refuses_another_host() {
-    if !is_there(Path::new(SSHD)) {
+    if cluster_test_programs::find_or_skip("sshd").is_none() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -77,14 +76,13 @@ async fn sftp_takes_its_keys_from_the_credentials_and_refuses_another_host() {
          KbdInteractiveAuthentication no\nSubsystem sftp internal-sftp\n"
     );
     fs::write(&settings, text).unwrap();
-    // Its service makes this otherwise.
-    fs::create_dir_all("/run/sshd").unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = listener.local_addr().unwrap();
     let serving = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let stream = std::os::fd::OwnedFd::from(stream.into_std().unwrap());
-            let mut sshd = Command::new(SSHD);
+            let mut sshd = Command::new("unshare");
+            sshd.args(["--mount", "sh", "-c", &cluster_test_programs::sshd_script(), "sshd"]);
             sshd.arg("-i").arg("-f").arg(&settings).stdin(stream.try_clone().unwrap());
             sshd.stdout(stream).spawn().unwrap();
         }

@@ -188,17 +188,10 @@ impl Bench for EmbeddedBench {
 
 /// A root filesystem of one static program.
 fn make_layer(layer: &Path) {
-    let busybox =
-        ["/bin/busybox", "/usr/bin/busybox"].into_iter().map(Path::new).find(|path| path.exists());
-    let busybox = busybox
-        .expect("the contract suite needs busybox: install the Debian package busybox-static");
+    let busybox = &cluster_test_programs::require("busybox");
     let program = fs::read(busybox).expect("read busybox");
     let dynamic = program.windows(9).any(|bytes| bytes == b"/ld-linux");
-    assert!(
-        !dynamic,
-        "{} is not static: install the Debian package busybox-static",
-        busybox.display()
-    );
+    assert!(!dynamic, "{busybox} is not static; `cargo xtask test` unpacks one that is");
     for name in ["bin", "etc", "tmp", "proc", "sys", "dev", "root"] {
         fs::create_dir_all(layer.join(name)).expect("mkdir");
     }

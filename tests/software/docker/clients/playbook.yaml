@@ -6,7 +6,7 @@
     release: 1
   module_defaults:
     community.docker.docker_stack:
-      docker_cli: /usr/bin/docker
+      docker_cli: "{{ docker_program }}"
   tasks:
     - tags: deploy
       block:

@@ -24,10 +24,11 @@ services:
       - /var/run/docker.sock:/var/run/docker.sock:ro
   prometheus:
     image: links:1
-    entrypoint: [/usr/bin/prometheus, --config.file=/prometheus.yml, --storage.tsdb.path=/data]
+    entrypoint: [/prometheus, --config.file=/prometheus.yml, --storage.tsdb.path=/data]
     ports: [{target: 9090, published: 9090, mode: host}]
     deploy: {mode: global}
     volumes:
       - /usr:/usr:ro
+      - ${PROMETHEUS}:/prometheus:ro
       - ./prometheus.yml:/prometheus.yml
       - /var/run/docker.sock:/var/run/docker.sock

@@ -12,12 +12,13 @@ use super::{PATIENCE, WORKER, good, load_links, words};
 #[test]
 fn traefik_and_prometheus_find_services_and_follow_a_scale() {
     let traefik = install::bin_dir().with_file_name("tools/traefik/bin/traefik");
-    let traefik = traefik.canonicalize().expect("Traefik: `cargo xtask test` installs it");
+    let traefik = traefik.canonicalize().expect("Traefik: the suite `docker` installs it");
     let cluster = Cluster::up("docker-discovery", 1, 2);
     load_links(cluster.lab());
     let folder = tempfile::tempdir_in(install::lab_base()).unwrap();
     let file = folder.path().join("compose.yaml");
     let text = include_str!("compose.yaml").replace("${TRAEFIK}", traefik.to_str().unwrap());
+    let text = text.replace("${PROMETHEUS}", &cluster_test_programs::require("prometheus"));
     fs::write(&file, text).unwrap();
     fs::write(folder.path().join("prometheus.yml"), include_str!("prometheus.yml")).unwrap();
     let file = file.display();

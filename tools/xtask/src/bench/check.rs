@@ -65,8 +65,9 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<()> {
     setup::ensure(&[setup::VALGRIND])?;
     let metadata = cargo::metadata()?;
-    // Built as tests are, not as a release, so that a run of all tests has it already.
-    let program = args.program.clone().map_or_else(|| cargo::program("cluster-counts"), Ok)?;
+    // Built like the simulation, not as a release, so that the suite `sim` compiles the planners only once.
+    let build = || cargo::optimised_program("cluster-counts");
+    let program = args.program.clone().map_or_else(build, Ok)?;
     let now = Figures { compiler: compiler()?, instructions: count_all(&program, LARGE)? };
     // A ratio does not depend on the compiler, and --update does not excuse it.
     let steep = too_steep(&count_all(&program, SMALL)?, &now.instructions);

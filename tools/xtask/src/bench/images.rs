@@ -17,10 +17,8 @@ use tempfile::TempDir;
 use super::figures::{median, shown};
 use crate::cargo;
 use crate::images;
-use crate::setup::{self, Tool};
+use crate::setup;
 
-const REGISTRY: &[Tool] =
-    &[Tool { program: "docker-registry", package: "docker-registry", purpose: "pulling" }];
 /// Large, with thousands of small files, and in the format that all of Docker's releases read.
 const IMAGES: &[&str] = &["postgres", "tomcat", "wordpress"];
 const START_PATIENCE: Duration = Duration::from_secs(30);
@@ -39,7 +37,7 @@ pub fn run(args: &Args) -> Result<()> {
         setup::installed("dockerd") && setup::installed("docker"),
         "Docker is not installed here (`apt install docker.io`)"
     );
-    setup::ensure(&[REGISTRY])?;
+    setup::ensure(&[setup::REGISTRY])?;
     let archives = images::build(IMAGES)?;
     let build =
         ["build", "--release", "--quiet", "--package", "cluster-image", "--example", "load"];
@@ -205,7 +203,7 @@ impl Registry {
                 "version: 0.1\nstorage:\n  filesystem:\n    rootdirectory: {data}\nhttp:\n  addr: {address}\n"
             ),
         )?;
-        let mut registry = Command::new("docker-registry");
+        let mut registry = Command::new(cluster_test_programs::require("docker-registry"));
         let answers = || TcpStream::connect(&address).is_ok();
         let daemon = Daemon::start(registry.arg("serve").arg(config), answers)?;
         Ok(Self { _daemon: daemon, address })

@@ -6,7 +6,7 @@ use anyhow::Result;
 use crate::{cargo, setup};
 
 pub(super) fn run() -> Result<()> {
-    setup::ensure(&[setup::LAB, setup::TESTS])?;
+    setup::ensure(&[setup::LAB, setup::BASIC])?;
     let mut command = cargo::cargo(["test", "--release", "--quiet"]);
     command.args(["--package", "cluster-worker", "--test", "it"]);
     command.args(["--", "--ignored", "--nocapture", "measure::cost"]);

@@ -1,4 +1,4 @@
-//! The end of the demo: programs that others wrote, from images like the official ones. A guest book
+//! `cargo xtask demo --software`: programs that others wrote, from images like the official ones. A guest book
 //! in Python, behind nginx, in front of PostgreSQL; then the database dies.
 
 use std::fs;

@@ -27,13 +27,6 @@ pub const ALL: &[&Recipe] = &[
     &plain::OLD,
 ];
 
-/// Enough for a guest book, from the front to the database, and a program without a system. The demo
-/// makes no others.
-pub const FEW: &[&str] = &["nginx", "postgres", "guestbook", "scratch"];
-
-/// What the test command makes besides, for the tests of second copies and backups.
-pub const DATABASES: &[&str] = &["postgres", "mariadb", "redis", "sqlite"];
-
 /// Whether another image builds on this one.
 pub fn is_base(recipe: &Recipe) -> bool {
     ALL.iter().any(|other| matches!(other.from, From::Image(base) if base.name == recipe.name))
@@ -55,14 +48,11 @@ mod tests {
             }
             assert!(seen.insert(recipe.name), "{} is there twice", recipe.name);
         }
-        assert!(FEW.iter().chain(DATABASES).all(|name| seen.contains(name)));
     }
 
-    /// Each kind of archive is among those that every run of the tests loads.
     #[test]
-    fn the_few_are_packed_in_every_way() {
-        let few = ALL.iter().filter(|recipe| FEW.contains(&recipe.name));
-        let ways: Vec<Packing> = few.map(|recipe| recipe.packing).collect();
+    fn every_archive_format_is_used_by_an_image() {
+        let ways: Vec<Packing> = ALL.iter().map(|recipe| recipe.packing).collect();
         for way in [Packing::DockerSave, Packing::OciGzip, Packing::OciZstd] {
             assert!(ways.contains(&way), "none is {way:?}");
         }

@@ -9,8 +9,7 @@ use anyhow::{Context, Result};
 use super::python;
 use crate::cargo;
 
-const PACKAGES: &str =
-    "docker==7.2.0 pytest==9.2.0 pytest-timeout==2.4.0 ansible-core==2.19.15 jsondiff==2.2.1";
+const PACKAGES: &str = include_str!("python/docker-clients.txt");
 
 /// The tests are selected by class, after reading them, so the file must stay the same.
 const TESTS: &str =

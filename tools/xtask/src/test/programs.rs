@@ -54,15 +54,27 @@ struct Profile {
     test: bool,
 }
 
-/// Builds everything that tests need, and returns the programs that hold tests. `strictly`: any warning, also of
-/// clippy, ends it.
-pub fn build(strictly: bool) -> Result<Vec<Program>> {
-    let mut command = cargo::cargo(cargo::EVERYTHING);
-    if strictly {
+/// Builds everything that tests need, and returns the programs that hold tests. With `strict`, any warning of rustc or
+/// clippy fails the build.
+pub fn build(strict: bool) -> Result<Vec<Program>> {
+    // All suites share this build, because cargo would compile dependencies again for another set of packages.
+    let mut command = cargo::cargo(["build", "--workspace", "--lib", "--bins", "--tests"]);
+    if strict {
         lints::deny(&mut command)?;
         // All warnings at once.
         command.arg("--keep-going");
     }
+    test_programs(command)
+}
+
+/// Builds the simulation's tests with optimisation, and returns their program.
+pub fn build_simulation() -> Result<Program> {
+    let mut command = cargo::cargo(cargo::BUILD_OPTIMISED);
+    command.arg("--test=simulation");
+    test_programs(command)?.pop().context("cargo built no test program for the simulation")
+}
+
+fn test_programs(mut command: Command) -> Result<Vec<Program>> {
     command.arg("--message-format=json-render-diagnostics").stdout(Stdio::piped());
     let shown = cargo::shown(&command);
     let mut child = command.spawn().with_context(|| format!("running `{shown}`"))?;
@@ -104,13 +116,13 @@ fn package_name(manifest: &Path) -> Result<String> {
     Ok(name.trim_matches('"').to_owned())
 }
 
-/// The tests of these programs; those marked `ignore` only when asked for.
-pub fn list(programs: &[Program], ignored_too: bool) -> Result<Vec<Test>> {
+/// The tests of these programs; those marked `ignore` are measurements or helpers, and are left out.
+pub fn list(programs: &[Program]) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for program in programs {
         let ignored = names(program, true)?;
         let all = names(program, false)?.into_iter();
-        let wanted = all.filter(|name| ignored_too || !ignored.contains(name));
+        let wanted = all.filter(|name| !ignored.contains(name));
         tests.extend(wanted.map(|name| Test { program: program.clone(), name }));
     }
     Ok(tests)

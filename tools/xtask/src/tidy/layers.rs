@@ -22,7 +22,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cluster-image", &["cluster-daemon", "cluster-input"]),
     ("cluster-copy", &[]),
     ("cluster-restic", &[]),
-    ("cluster-runtime", &["cluster-copy", "cluster-daemon", "cluster-image"]),
+    // Only the feature `testing` uses `cluster-test-programs`.
+    (
+        "cluster-runtime",
+        &["cluster-copy", "cluster-daemon", "cluster-image", "cluster-test-programs"],
+    ),
     ("cluster-network", &["cluster-daemon", "cluster-identity"]),
     ("cluster-scrape", &["cluster-daemon", "cluster-identity", "cluster-pb"]),
     ("cluster-ingress", &[]),

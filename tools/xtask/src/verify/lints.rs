@@ -3,10 +3,6 @@
 //! clippy by itself would read the whole workspace and all that it depends on once more. But it is a compiler, too.
 //! So cargo starts this program in rustc's place, and it lets clippy compile each source once: with its tests, or
 //! alone where there are none. The programs that tests run are made by rustc, as anywhere else.
-//!
-//! What the manifest has optimised for the simulation is not optimised again for its own tests: they run for seconds,
-//! and it would take minutes. Nor are programs that no test runs. And what nobody will build again bit by bit is compiled
-//! whole, which makes faster code.
 
 use std::env;
 use std::ffi::OsString;
@@ -22,9 +18,6 @@ use crate::cargo::{self, Metadata};
 
 /// Set while cargo starts this program as a compiler: the sources that are built without tests only.
 const UNTESTED: &str = "XTASK_UNTESTED";
-
-/// They measure releases; their crate is optimised for a program that tests run.
-const MEASURES: [&str; 2] = ["cluster_memory", "cluster_placements"];
 
 /// Has `build` fail at any warning.
 pub fn deny(build: &mut Command) -> Result<()> {
@@ -54,7 +47,7 @@ pub fn compile() -> Option<std::io::Error> {
     let untested = env::var_os(UNTESTED)?;
     let mut args = env::args_os().skip(1);
     let rustc = args.next()?;
-    let args = for_one_run(args.collect());
+    let args: Vec<OsString> = args.collect();
     let mut compiler = match is_linted(&args, &untested) {
         true => {
             let mut clippy = Command::new("clippy-driver");
@@ -77,19 +70,6 @@ fn is_linted(args: &[OsString], untested: &OsString) -> bool {
     args.iter().any(|arg| arg == "--test" || is_untested(arg))
 }
 
-/// cargo's profiles know packages, but not their parts.
-fn for_one_run(mut args: Vec<OsString>) -> Vec<OsString> {
-    let begins = |arg: &OsString, setting: &str| arg.to_string_lossy().starts_with(setting);
-    let is_useless = |arg: &OsString| arg == "--test" || MEASURES.iter().any(|name| arg == name);
-    let (setting, value) = match args.iter().any(is_useless) {
-        true => ("opt-level=", "opt-level=0"),
-        false if args.iter().any(|arg| begins(arg, "incremental=")) => return args,
-        false => ("codegen-units=", "codegen-units=1"),
-    };
-    args.iter_mut().filter(|arg| begins(arg, setting)).for_each(|arg| *arg = value.into());
-    args
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,22 +83,6 @@ mod tests {
         assert!(!linted("--crate-name a a/src/lib.rs --crate-type lib"));
         assert!(linted("--crate-name a a/src/main.rs --crate-type bin"));
         assert!(linted("--crate-name build_script_build a/build.rs"));
-    }
-
-    #[test]
-    fn only_what_tests_run_is_optimised() {
-        let args = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
-        let changed = |line: &str| for_one_run(args(line));
-        let optimised = |units: u8| {
-            format!("--crate-name a a/src/lib.rs -C opt-level=3 -C codegen-units={units}")
-        };
-        assert_eq!(changed(&optimised(16)), args(&optimised(1)));
-        let again = format!("{} -C incremental=target", optimised(16));
-        assert_eq!(changed(&again), args(&again));
-        for useless in ["--crate-name a a/src/lib.rs --test", "--crate-name cluster_memory m.rs"] {
-            let line = |level: u8| format!("{useless} -C opt-level={level}");
-            assert_eq!(changed(&line(3)), args(&line(0)));
-        }
     }
 
     #[test]

@@ -41,9 +41,8 @@ const PROGRAMS: [&str; 6] = [
     "xtask",
 ];
 
-/// Third-party programs that tests compare our metrics with. They are copied from this computer, because their packages
-/// would start servers in every machine.
-const TOOLS: [&str; 2] = ["/usr/bin/prometheus-node-exporter", "/usr/bin/promtool"];
+/// Third-party programs that tests compare our metrics with. They are unpacked on this computer and copied.
+const TOOLS: [&str; 2] = ["prometheus-node-exporter", "promtool"];
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -60,7 +59,7 @@ pub fn run(folder: &Path, args: &Args) -> Result<()> {
     let mut phases = Phases::new();
     phases.run("set-up", || {
         super::qemu::ensure()?;
-        setup::ensure(&[setup::MONITORING])
+        setup::ensure(&[setup::PROMETHEUS])
     })?;
     let web = phases.run("image", image::build)?;
     let mut programs = phases.run("build", || test::build(false))?;
@@ -85,7 +84,8 @@ pub fn run(folder: &Path, args: &Args) -> Result<()> {
     phases.run("copy", || {
         let executables = programs.iter().map(|program| program.path.clone());
         let executables = executables.chain(PROGRAMS.map(|name| debug.join(name)));
-        let executables = executables.chain(TOOLS.map(PathBuf::from));
+        let executables =
+            executables.chain(TOOLS.map(|name| cluster_test_programs::require(name).into()));
         copy(&lab, &metadata.workspace_root, executables.collect(), &web)
     })?;
     let filters = match args.filters.is_empty() {

@@ -1,7 +1,7 @@
 //! Pebble, the test server of Let's Encrypt, on loopback. Its DNS server gives every name the address 127.0.0.1.
 
 use std::fs::File;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::{Child, Command};
 
 use tempfile::TempDir;
@@ -39,8 +39,7 @@ impl Pebble {
         }
         let dir = tempfile::tempdir().unwrap();
         let [root, chain, key] = server_certificate();
-        let free = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [address, dns, management] = free.map(|it| it.local_addr().unwrap().to_string());
+        let [address, dns, management] = [(); 3].map(|()| crate::harness::reserve_address());
         let config = serde_json::json!({ "pebble": {
             "listenAddress": address,
             "certificate": "chain",

@@ -1,4 +1,4 @@
-//! Debian's rsyslog, and OTLP as its own definitions read it; `cargo xtask test` installs both. And the speed.
+//! Debian's rsyslog, and OTLP as its own definitions read it; the suite `monitoring` sets both up. And the speed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use super::site::{Site, order, until};
 use super::target::{Loki, Mode};
 use super::{lines, write};
 
-const RSYSLOG: &str = "/usr/sbin/rsyslogd";
+const RSYSLOG: &str = "rsyslogd";
 
 fn is_there(program: &Path) -> bool {
     if !program.exists() {
@@ -54,7 +54,10 @@ ruleset(name="tasks") {{ action(type="omfile" file="{at}/messages" template="fie
     );
     fs::write(folder.join("rsyslog.conf"), configuration).unwrap();
     let _ = fs::remove_file(folder.join("port"));
-    let mut command = Command::new(RSYSLOG);
+    let program = PathBuf::from(cluster_test_programs::require(RSYSLOG));
+    let modules = format!("../lib/{}-linux-gnu/rsyslog", std::env::consts::ARCH);
+    let mut command = Command::new(&program);
+    command.env("RSYSLOG_MODDIR", program.with_file_name("").join(modules).join(""));
     command.args(["-n", "-iNONE", "-f"]).arg(folder.join("rsyslog.conf")).kill_on_drop(true);
     let server = command.spawn().unwrap();
     let port = || fs::read_to_string(folder.join("port")).ok()?.trim().parse().ok();
@@ -74,7 +77,7 @@ fn at_port(order: &LogOrder, port: u32) -> Vec<LogOrder> {
 
 #[tokio::test]
 async fn rsyslog_gets_every_line_once_over_tls_although_it_is_killed() {
-    if !is_there(Path::new(RSYSLOG)) {
+    if cluster_test_programs::find_or_skip(RSYSLOG).is_none() {
         return;
     }
     let mut site = Site::new();

@@ -27,7 +27,7 @@ const STEADY: [&str; 11] = [
 
 /// It may only object to the names of other programs: to their capitals, units and endings.
 pub fn assert_promtool_accepts(text: &str) {
-    let mut promtool = Command::new("promtool");
+    let mut promtool = Command::new(cluster_test_programs::require("promtool"));
     promtool.args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut child = promtool.spawn().expect("promtool of Debian's prometheus");
     child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
@@ -63,7 +63,8 @@ fn the_machine_has_the_names_types_labels_and_values_of_node_exporter() {
         let (scope, meter) = machine.begin_with_meter().await;
         let neighbour = "neighbour add 10.88.0.9 lladdr 02:00:00:00:00:09 dev cluster0".split(' ');
         assert!(Command::new("ip").args(neighbour).status().unwrap().success());
-        let mut exporter = tokio::process::Command::new("prometheus-node-exporter");
+        let program = cluster_test_programs::require("prometheus-node-exporter");
+        let mut exporter = tokio::process::Command::new(program);
         exporter.args(["--collector.disable-defaults", "--web.listen-address", ADDRESS]);
         let collectors = "arp conntrack cpu diskstats entropy filefd filesystem loadavg meminfo netclass netdev netstat \
                           pressure sockstat softnet stat time timex uname vmstat";

@@ -1,0 +1,62 @@
+//! Finds the third-party programs that tests start.
+//!
+//! `cargo xtask test` unpacks Debian packages of servers below the target directory, because installing them would start
+//! system services. An unpacked program takes precedence over one that is installed on the machine.
+
+use std::env;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+/// The root of the unpacked packages, relative to the target directory.
+pub const UNPACKED_ROOT: &str = "tools/debian";
+
+/// The directories of unpacked programs, followed by those of the machine.
+fn directories() -> Vec<PathBuf> {
+    let executable = env::current_exe().unwrap_or_default();
+    let mut roots = executable.ancestors().map(|parent| parent.join(UNPACKED_ROOT));
+    let root = roots.find(|root| root.is_dir());
+    let unpacked =
+        root.iter().flat_map(|root| ["usr/bin", "usr/sbin", "bin"].map(|d| root.join(d)));
+    let path = env::var_os("PATH").unwrap_or_default();
+    unpacked.chain(env::split_paths(&path)).chain(["/usr/sbin".into(), "/sbin".into()]).collect()
+}
+
+/// A value of `PATH` for a program that starts other unpacked programs.
+pub fn search_path() -> OsString {
+    env::join_paths(directories()).expect("the path of the target directory has no colon")
+}
+
+/// The absolute path of a program, if it is unpacked or installed.
+pub fn find(name: &str) -> Option<String> {
+    let mut candidates = directories().into_iter().map(|directory| directory.join(name));
+    candidates.find(|path| Path::is_file(path)).map(|path| path.display().to_string())
+}
+
+/// Like [`find`], but tells the test runner that the test skips itself if the program is missing.
+pub fn find_or_skip(name: &str) -> Option<String> {
+    let path = find(name);
+    if path.is_none() {
+        eprintln!("SKIPPED: {}", missing(name));
+    }
+    path
+}
+
+/// Like [`find`], but fails the test if the program is missing.
+pub fn require(name: &str) -> String {
+    find(name).unwrap_or_else(|| panic!("{}", missing(name)))
+}
+
+fn missing(name: &str) -> String {
+    format!("{name} is missing; `cargo xtask test TEST` sets up what a test needs")
+}
+
+/// A shell script that starts `sshd` with the script's arguments. It must run in a mount namespace of its own, where it
+/// provides the directory and the user that the installation of the package would create.
+pub fn sshd_script() -> String {
+    format!(
+        "mount -t tmpfs -o mode=755 run /run && mkdir /run/sshd && \
+         {{ cat /etc/passwd; echo sshd:x:65534:65534::/run/sshd:/bin/false; }} >/run/passwd && \
+         mount --bind /run/passwd /etc/passwd && exec '{}' \"$@\"",
+        require("sshd")
+    )
+}

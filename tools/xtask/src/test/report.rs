@@ -1,0 +1,129 @@
+//! Collects the results of tests, and prints the summary at the end of a run.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use super::runner::Outcome;
+use super::skipped;
+use crate::phases::seconds;
+use crate::setup;
+
+/// Slower tests are printed when they end, to show progress.
+const SLOW: Duration = Duration::from_secs(10);
+/// The number of slowest tests in the summary.
+const SLOWEST: usize = 10;
+
+#[derive(Default)]
+pub struct Report {
+    passed: usize,
+    /// Names of failed tests, and errors of suites.
+    failed: Vec<String>,
+    /// Tests that failed and then passed. They fail the run, too.
+    flaky: Vec<String>,
+    /// Tests that skipped themselves, with their reasons.
+    skipped: Vec<(String, String)>,
+    /// Tests that were not started because they need root.
+    pub without_root: Vec<String>,
+    durations: Vec<(Duration, String)>,
+}
+
+impl Report {
+    pub fn add_test(&mut self, name: &str, duration: Duration, outcome: Outcome) {
+        self.durations.push((duration, name.to_owned()));
+        match outcome {
+            Outcome::Passed => {
+                if duration >= SLOW {
+                    println!("    {name}: {}", seconds(duration));
+                }
+                self.passed += 1;
+            }
+            Outcome::Skipped(reason) => self.skipped.push((name.to_owned(), reason)),
+            Outcome::Failed(output) => {
+                println!("FAILED {name} after {}\n{output}", seconds(duration));
+                self.add_failure(name.to_owned());
+            }
+        }
+    }
+
+    /// Records the result of an xtask command that is part of a suite.
+    pub fn add_command(&mut self, line: &str, passed: bool) {
+        match passed {
+            true => self.passed += 1,
+            false => self.add_failure(format!("xtask {line}")),
+        }
+    }
+
+    pub fn add_failure(&mut self, failure: String) {
+        self.failed.push(failure);
+    }
+
+    /// Records that a failed test passed when it ran again.
+    pub fn mark_flaky(&mut self, name: &str) {
+        self.flaky.extend(self.failed.extract_if(.., |failed| failed == name));
+    }
+
+    /// Prints the summary, and writes the durations of all tests to `times_file`.
+    pub fn print(&mut self, times_file: &Path) -> Result<()> {
+        self.durations.sort_by(|a, b| b.cmp(a));
+        let slowest = self.durations.iter().take(SLOWEST);
+        print_list(
+            "slowest tests",
+            slowest.map(|(it, name)| format!("{:>10} {name}", seconds(*it))),
+        );
+        print_list("skipped", self.skipped.iter().map(|(name, why)| format!("{name}: {why}")));
+        let mut modules = BTreeMap::<&str, usize>::new();
+        for name in &self.without_root {
+            *modules.entry(top_module(name)).or_default() += 1;
+        }
+        print_list(
+            &format!("not run without root; to include them, {}", setup::BECOME_ROOT),
+            modules.iter().map(|(module, count)| format!("{count:4} in {module}")),
+        );
+        println!("\ntest: {}", self.totals());
+        if self.durations.is_empty() {
+            return Ok(());
+        }
+        let line = |(it, name): &(Duration, String)| format!("{:8.2} {name}\n", it.as_secs_f64());
+        fs::write(times_file, self.durations.iter().map(line).collect::<String>())
+            .with_context(|| format!("writing {}", times_file.display()))
+    }
+
+    pub fn totals(&self) -> String {
+        let (failed, flaky) = (self.failed.len(), self.flaky.len());
+        let skipped = self.skipped.len() + self.without_root.len();
+        format!("{} passed, {failed} failed, {flaky} flaky, {skipped} skipped", self.passed)
+    }
+
+    /// Fails if a test failed or was flaky, or if none ran. With `strict`, unexpectedly skipped tests fail too.
+    pub fn verdict(&self, strict: bool) -> Result<()> {
+        let failed = self.failed.iter().map(|name| format!("failed: {name}"));
+        let flaky =
+            self.flaky.iter().map(|name| format!("flaky (it passed when run alone): {name}"));
+        let skipped = self.skipped.iter().filter(|(name, _)| strict && !skipped::is_accepted(name));
+        let skipped =
+            skipped.map(|(name, _)| format!("skipped, and not listed in skipped.rs: {name}"));
+        let problems: Vec<String> = failed.chain(flaky).chain(skipped).collect();
+        ensure!(problems.is_empty(), "the tests did not pass\n    {}", problems.join("\n    "));
+        ensure!(self.passed + self.skipped.len() > 0, "no test that can run here has such a name");
+        Ok(())
+    }
+}
+
+/// `package::target module` of a test's full name.
+fn top_module(name: &str) -> &str {
+    let Some((program, path)) = name.split_once(' ') else { return name };
+    path.find("::").map_or(program, |end| &name[..program.len() + 1 + end])
+}
+
+fn print_list(title: &str, lines: impl Iterator<Item = String>) {
+    for (index, line) in lines.enumerate() {
+        if index == 0 {
+            println!("\n{title}:");
+        }
+        println!("    {line}");
+    }
+}
