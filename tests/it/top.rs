@@ -90,9 +90,10 @@ fn check_metrics(cluster: &Cluster) {
         file.write_all(context.to_string().as_bytes()).expect("written");
         cluster.ctl_with(Place::Client, file.path(), &["top"]);
         cluster.ctl_with(Place::Client, file.path(), &["top", "nothing"]);
+        let promtool = cluster_test_programs::require("promtool");
         let script = format!(
             "cd {folder} && curl -sSf --noproxy '*' --max-time 10 --cacert ca.pem --oauth2-bearer $(cat token) \
-             --resolve {name}:7105:{address} https://{name}:7105/metrics >text && cat text && promtool check metrics <text"
+             --resolve {name}:7105:{address} https://{name}:7105/metrics >text && cat text && '{promtool}' check metrics <text"
         );
         let ran = cluster
             .lab()

@@ -24,6 +24,9 @@ use self::report::Report;
 use self::runner::{Job, Load};
 use self::suites::{DEFAULT, SUITES, Suite};
 
+/// A suite's command that takes longer is assumed to hang. The slowest one is the drill, under emulation and with its build.
+const COMMAND_TIMEOUT: &str = "3h";
+
 #[derive(clap::Args)]
 pub struct Args {
     /// Run only tests whose name contains one of these. Without --suite, all suites are searched.
@@ -170,7 +173,9 @@ fn run_suite(
     }
     let xtask = cargo::metadata()?.target_directory.join("debug/xtask");
     for line in args.commands(suite) {
-        let run = || cargo::run(Command::new(&xtask).args(line.split(' ')));
+        let mut command = Command::new("timeout");
+        command.args(["--foreground", "--kill-after=1m", COMMAND_TIMEOUT]);
+        let run = || cargo::run(command.arg(&xtask).args(line.split(' ')));
         let passed = phases.run(&format!("{}: xtask {line}", suite.name), run).is_ok();
         report.add_command(line, passed);
     }

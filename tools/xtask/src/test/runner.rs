@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::programs::Test;
 use super::report::Report;
@@ -162,11 +162,13 @@ fn try_execute(job: &Job) -> Result<Outcome> {
     let stderr = String::from_utf8_lossy(&fs::read(&stderr)?).into_owned();
     let panic =
         panics::find(&job.name, status.success(), &fs::read_to_string(record.path())?, &stderr);
+    let mut text = String::from_utf8_lossy(&fs::read(&stdout)?).into_owned();
+    // libtest also exits with 0 if the program has no test of this name.
+    ensure!(!text.trim_start().starts_with("running 0 tests"), "the program has no such test");
     if status.success() && panic.is_none() {
         let skipped = skipped::reason(&stderr).map(str::to_owned);
         return Ok(skipped.map_or(Outcome::Passed, Outcome::Skipped));
     }
-    let mut text = String::from_utf8_lossy(&fs::read(&stdout)?).into_owned();
     text.push_str(&stderr);
     if status.code() == Some(TIMED_OUT) {
         text.push_str(&format!("the test timed out after {limit} s\n"));
@@ -220,6 +222,18 @@ mod tests {
             assert_eq!(fs::read_to_string(folder.path().join("attempts")).unwrap(), attempts);
             assert!(report.verdict(false).unwrap_err().to_string().ends_with(": race"));
         }
+    }
+
+    #[test]
+    fn a_test_that_the_program_lacks_fails() {
+        let missing = Job {
+            program: std::env::current_exe().unwrap(),
+            args: ["--exact", "no_such_test"].map(OsString::from).to_vec(),
+            ..job("missing", "", Path::new("/"))
+        };
+        assert!(
+            matches!(execute(&missing), Outcome::Failed(text) if text.contains("no such test"))
+        );
     }
 
     #[test]

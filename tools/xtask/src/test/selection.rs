@@ -5,11 +5,15 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 
 use super::programs::Test;
-use super::suites::{DEFAULT, SUITES, Suite, VM};
+use super::suites::{DEFAULT, NEED_ROOT, SUITES, Suite, VM};
 
 /// Pairs each test with its suite. It fails if the table of suites does not fit the tests that exist.
 pub fn assign(tests: Vec<Test>) -> Result<Vec<(&'static Suite, Test)>> {
     let names: Vec<String> = tests.iter().map(Test::full_name).collect();
+    for prefix in NEED_ROOT {
+        let is_used = names.iter().any(|name| name.starts_with(prefix));
+        ensure!(is_used, "update tools/xtask/src/test/suites.rs: `{prefix}` selects no test");
+    }
     Ok(owners(SUITES, &names)?.into_iter().zip(tests).collect())
 }
 

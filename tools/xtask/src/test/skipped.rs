@@ -20,6 +20,7 @@ const ACCEPTED: &[(&str, &str)] = &[
     ),
     ("files_of_others_are_planned_by_real_managers", "the same files"),
     ("stacks_of_others_are_deployed_as_sent_and_a_second_deploy_changes_nothing", "the same files"),
+    ("labels_of_others_make_these_routes", "the same files"),
     ("traefik_labels_of_others_become_routes_or_are_refused_by_name", "the same files"),
     (
         "the_profile_is_docker_s_but_for_the_listed_differences",

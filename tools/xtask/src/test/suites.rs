@@ -115,7 +115,6 @@ const SERVICES: Suite = Suite {
         "cluster-tests::it rollouts::",
         "cluster-tests::it services::",
         "cluster-tests::it stacks::",
-        "cluster-tests::it top::",
     ],
     tools: &[setup::REGISTRY, setup::RUNC],
     prepare: |_| images::build(&["postgres"]).map(drop),
@@ -184,6 +183,7 @@ const MONITORING: Suite = Suite {
         "cluster-tests::it alerts::",
         "cluster-tests::it forwarding::",
         "cluster-tests::it scraping::",
+        "cluster-tests::it top::",
         "cluster-worker::cluster_worker forwarding::tests::real::",
         "cluster-worker::it measure::",
     ],
@@ -213,7 +213,7 @@ const RELEASE: Suite = Suite {
 const SIM: Suite = Suite {
     name: "sim",
     description: "The deterministic simulation, and the instruction counts",
-    tests: &["cluster-sim::"],
+    tests: &["cluster-sim::simulation "],
     tools: &[],
     prepare: |jobs| {
         let optimised = programs::build_simulation()?;
@@ -233,15 +233,35 @@ pub const VM: Suite = Suite {
 };
 
 /// Prefixes of the default tests that need root, or programs that only root can install.
-const NEED_ROOT: &[&str] = &[
+pub const NEED_ROOT: &[&str] = &[
     "cluster-identity::cluster_identity routes::",
     "cluster-image::it ",
+    "cluster-lab::cluster_lab loops::",
     "cluster-lab::it ",
+    "cluster-network::cluster_network bridge::survey::tests::an_attempt",
+    "cluster-network::cluster_network kernel::netfilter::elements::",
     "cluster-network::it ",
     "cluster-restic::it ",
+    "cluster-runtime::cluster_runtime cgroup::counters::tests::a_real_cgroup",
+    "cluster-runtime::cluster_runtime cgroup::freezer::",
+    "cluster-runtime::cluster_runtime shim::device::filter::tests::the_kernel_takes_it",
+    "cluster-runtime::cluster_runtime shim::executor::tests::a_working_folder",
+    "cluster-runtime::cluster_runtime within::tests::folders_are_made",
     "cluster-runtime::contract embedded_",
     "cluster-runtime::contract privileged::",
+    "cluster-setup::cluster_setup preflight::gather::images::",
+    "cluster-setup::cluster_setup preflight::gather::storage::tests::layers_are_tried",
     "cluster-tests::",
+    "cluster-worker::cluster_worker volumes::backup::source::",
+    "cluster-worker::cluster_worker volumes::btrfs::",
+    "cluster-worker::cluster_worker volumes::copies::tests::real::",
+    "cluster-worker::cluster_worker volumes::laid::",
+    "cluster-worker::cluster_worker volumes::reverting::",
+    "cluster-worker::cluster_worker volumes::rounds::btrfs::",
+    "cluster-worker::cluster_worker volumes::sending::",
+    "cluster-worker::cluster_worker volumes::sized::",
+    "cluster-worker::cluster_worker volumes::snapshots::",
+    "cluster-worker::cluster_worker volumes::subvolumes::",
     "cluster-worker::it ",
 ];
 
