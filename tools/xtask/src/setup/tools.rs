@@ -80,6 +80,10 @@ pub const REGISTRY: &[Tool] = &[Tool {
     purpose: "pulling from a real registry",
 }];
 
+/// The decompressor for the programs of earlier releases.
+pub const XZ: &[Tool] =
+    &[Tool { program: "xz", package: "xz-utils", purpose: "unpacking earlier releases" }];
+
 /// The alternative container backend.
 pub const RUNC: &[Tool] =
     &[Tool { program: "runc", package: "runc", purpose: "the second container backend" }];

@@ -139,7 +139,7 @@ const NETWORK: Suite = Suite {
         "cluster-worker::it ingress::a_route_without_a_port_finds_that_of_the_image",
         "cluster-worker::it wellbeing::a_published_port_on_which_nothing_listens",
     ],
-    tools: &[setup::NETWORK, setup::WIREGUARD, setup::HTTP, setup::VISITORS],
+    tools: &[setup::NETWORK, setup::WIREGUARD, setup::HTTP, setup::VISITORS, setup::XZ],
     prepare: |_| setup::ensure(&[setup::firewalls()]),
     commands: &[],
 };
@@ -205,7 +205,7 @@ const RELEASE: Suite = Suite {
     name: "release",
     description: "Data and upgrades of earlier releases, packages, scripts and dependencies",
     tests: &["cluster-tests::it releases::", "cluster-tests::promises "],
-    tools: &[],
+    tools: &[setup::XZ],
     prepare: |_| Ok(()),
     commands: &["lint", "dependencies", "deb --programs"],
 };
