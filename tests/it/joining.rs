@@ -14,7 +14,7 @@ use cluster_tests::manager::ctl;
 use cluster_tests::unit::Unit;
 use cluster_tests::{Cluster, Ran, install};
 
-/// The socket stays bound without listening, so the kernel gives the port to nobody else, and a manager can still use it.
+/// The socket stays bound without listening, so the kernel assigns the port to no other socket, and a manager can still bind it.
 fn free_port() -> u16 {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.set_reuseaddr(true).expect("SO_REUSEADDR");

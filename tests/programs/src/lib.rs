@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// The root of the unpacked packages, relative to the target directory.
 pub const UNPACKED_ROOT: &str = "tools/debian";
 
-/// The directories of unpacked programs, followed by those of the machine.
+/// The directories of unpacked programs, followed by the machine's own program directories.
 fn directories() -> Vec<PathBuf> {
     let executable = env::current_exe().unwrap_or_default();
     let mut roots = executable.ancestors().map(|parent| parent.join(UNPACKED_ROOT));
@@ -32,7 +32,7 @@ pub fn find(name: &str) -> Option<String> {
     candidates.find(|path| Path::is_file(path)).map(|path| path.display().to_string())
 }
 
-/// Like [`find`], but tells the test runner that the test skips itself if the program is missing.
+/// Like [`find`], but prints the test runner's `SKIPPED` line if the program is missing.
 pub fn find_or_skip(name: &str) -> Option<String> {
     let path = find(name);
     if path.is_none() {

@@ -37,7 +37,7 @@ struct Cli {
 enum Command {
     /// Build everything, start a cluster on this machine and watch it repair itself.
     Demo(demo::Args),
-    /// Set up what is missing, then run the default tests or the named suites.
+    /// Set up missing tools, then run the default tests or the named suites.
     Test(test::Args),
     /// The part of `vm-lab cargo-test` that runs inside the machine.
     #[command(hide = true)]

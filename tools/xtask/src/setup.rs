@@ -24,7 +24,7 @@ pub fn ensure(tools: &[&[Tool]]) -> Result<()> {
     programs(tools)
 }
 
-/// Sets up missing tools. Without root or apt, the error says what to install.
+/// Sets up missing tools. Without root or apt, the error lists the packages to install.
 pub fn programs(tools: &[&[Tool]]) -> Result<()> {
     let has_apt = installed("apt-get");
     let root = cargo::metadata()?.target_directory.join(cluster_test_programs::UNPACKED_ROOT);

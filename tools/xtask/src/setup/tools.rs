@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-/// A program, the Debian package that has it, and what it is for.
+/// A program, its Debian package, and its purpose.
 pub struct Tool {
     /// The tool is present if this program is in `PATH`, or if the package is installed. It is empty for a library.
     pub program: &'static str,
@@ -12,9 +12,9 @@ pub struct Tool {
 
 /// Packages that are unpacked below the target directory instead of being installed, with patterns for their versions.
 ///
-/// Installing them would start a system service, or replace the machine's own busybox. The versions are those of
+/// Installing them would start a system service, or replace the machine's own busybox. The patterns match
 /// Debian 12. They leave Debian's revision open, because a security update removes the previous one from the mirrors.
-/// Their dependencies are not resolved, so the lists below name those that a minimal system lacks.
+/// Their dependencies are not resolved, so the lists below name the libraries that a minimal system lacks.
 pub const UNPACKED: &[(&str, &str)] = &[
     ("busybox-static", "*"),
     ("containerd", "1.6.20*"),
@@ -112,7 +112,7 @@ pub const VISITORS: &[Tool] = &[
     Tool { program: "", package: "python3-grpcio", purpose: "gRPC through routes" },
 ];
 
-/// Clients of databases, and what serves their backups.
+/// Clients of databases, and the servers that receive backups.
 pub const DATA: &[Tool] = &[
     Tool { program: "psql", package: "postgresql-client", purpose: "load on PostgreSQL" },
     Tool { program: "mariadb", package: "mariadb-client-core", purpose: "load on MariaDB" },
@@ -142,7 +142,7 @@ pub const RECEIVERS: &[Tool] = &[
     Tool { program: "", package: "libfastjson4", purpose: "rsyslogd" },
 ];
 
-/// Docker itself: what users move in from, what our answers are compared with, and its clients.
+/// Docker and its clients: the source of imports, and the reference for our API responses.
 pub const DOCKER: &[Tool] = &[
     Tool { program: "dockerd", package: "docker.io", purpose: "a Swarm to move in from" },
     Tool { program: "containerd", package: "containerd", purpose: "dockerd" },

@@ -116,7 +116,7 @@ fn package_name(manifest: &Path) -> Result<String> {
     Ok(name.trim_matches('"').to_owned())
 }
 
-/// The tests of these programs; those marked `ignore` are measurements or helpers, and are left out.
+/// Lists the tests of these programs. Tests marked `ignore` are measurements or helpers, and are left out.
 pub fn list(programs: &[Program]) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for program in programs {

@@ -93,7 +93,7 @@ pub enum Outcome {
     Failed(String),
 }
 
-/// Runs all jobs. With `diagnose`, each failed one then runs alone, to tell flaky tests from broken ones.
+/// Runs all jobs. With `diagnose`, each failed job then runs alone, to distinguish flaky tests from broken tests.
 pub fn run(jobs: Vec<Job>, diagnose: bool, report: &mut Report) {
     let cpus = thread::available_parallelism().map_or(1, usize::from);
     let failed = run_parallel(jobs, 2 * cpus.min(8), report);
@@ -110,7 +110,7 @@ fn run_parallel(mut jobs: Vec<Job>, capacity: usize, report: &mut Report) -> Vec
     jobs.sort_by_key(|job| job.load);
     let (total, mut free, mut failed) = (jobs.len(), capacity, Vec::new());
     let mut waiting = jobs.into_iter().peekable();
-    let (sender, results) = mpsc::channel();
+    let (sender, results) = mpsc::sync_channel(capacity);
     for finished in 1..=total {
         while let Some(job) = waiting.next_if(|job| job.load.weight(capacity) <= free) {
             free -= job.load.weight(capacity);

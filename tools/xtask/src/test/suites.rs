@@ -1,4 +1,4 @@
-//! The table of test suites: which tests each has, and what they need.
+//! The table of test suites: the tests of each suite, and their set-up.
 
 use anyhow::Result;
 
@@ -12,7 +12,7 @@ pub struct Suite {
     pub description: &'static str,
     /// Prefixes of test names. If several suites have a prefix of a test's name, the longest one decides.
     pub tests: &'static [&'static str],
-    /// The Debian packages that the suite needs in addition to those of [`DEFAULT`].
+    /// The Debian packages that the suite needs in addition to the packages of [`DEFAULT`].
     pub tools: &'static [&'static [Tool]],
     /// The rest of the set-up. It may change the programs that the jobs run.
     pub prepare: fn(&mut [Job]) -> Result<()>,
