@@ -266,11 +266,13 @@ fn assert_one_trouble_until_a_launch_succeeds(
         keep_failed,
     });
     world.start(job);
-    world.pass(20 * MINUTE);
+    // Every planning pass parses the schedule, which is slow in a debug build.
+    let step_seconds = 4;
+    world.pass_in_steps(20 * MINUTE, step_seconds);
     let began = world.only(OPS, Began, JobFailed);
     assert!(began.objects == ["report"] && (began.task.is_some() || keep_failed == 0), "{began:?}");
     world.healed = true;
-    world.pass(5 * MINUTE);
+    world.pass_in_steps(5 * MINUTE, step_seconds);
     world.only(OPS, Ended, JobFailed);
 }
 
