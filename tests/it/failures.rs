@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cluster_lab::Place;
-use cluster_tests::cluster::{HANG_TIMEOUT, SOON, usual_managers};
+use cluster_tests::cluster::{HANG_TIMEOUT, SOON};
 use cluster_tests::wait::slowdown;
 use cluster_tests::{Cluster, Task, eventually, until};
 
@@ -119,7 +119,7 @@ fn a_killed_shim_leaves_its_container_running_or_replaced() {
 
 #[test]
 fn a_lost_worker_is_replaced_and_its_stale_tasks_stop_on_return() {
-    let cluster = Cluster::up("worker", usual_managers(), 3);
+    let cluster = Cluster::up("worker", 3, 3);
     let before = cluster.serve_web(2);
     let lost = before[0].node.clone();
     let started = Instant::now();

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cluster_tests::cluster::{HANG_TIMEOUT, SOON, usual_managers};
+use cluster_tests::cluster::{HANG_TIMEOUT, SOON};
 use cluster_tests::{Cluster, eventually, until};
 
 #[test]
 fn a_service_is_created_reached_scaled_updated_and_removed() {
-    let cluster = Cluster::up("svc", usual_managers(), 3);
+    let cluster = Cluster::up("svc", 3, 3);
     let id = cluster.good(&[
         "service",
         "create",

@@ -11,7 +11,7 @@ use cluster_lab::{Lab, LabOptions, Place};
 use nix::fcntl::{Flock, FlockArg};
 use serde_json::Value;
 
-use crate::wait::slowdown;
+use crate::wait::{SLOWDOWN_VARIABLE, slowdown};
 use crate::{http, install, until};
 
 /// Bound on things that take well under a second on an idle machine.
@@ -28,12 +28,6 @@ pub const PATIENTLY: [&str; 2] = ["--on-disconnect", "wait"];
 
 /// Begins the line by which the test runner recognizes a panic in a lab.
 pub const LAB_PANIC: &str = "a process of the lab panicked";
-
-/// The number of managers in a scenario that does not depend on it. On a very slow machine, three managers miss each
-/// other's Raft heartbeats and hold elections all the time.
-pub fn usual_managers() -> usize {
-    if slowdown() > 1 { 1 } else { 3 }
-}
 
 /// A running lab; taken down, and checked for leftovers, when dropped.
 pub struct Cluster {
@@ -92,6 +86,7 @@ impl Cluster {
         options.workers = workers;
         adjust(&mut options);
         if slowdown() > 1 {
+            options.env.push((SLOWDOWN_VARIABLE.to_owned(), slowdown().to_string()));
             options.ready_within *= slowdown();
             options.lease = options.lease.max(Some(DEFAULT_LEASE * slowdown()));
         }

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 /// How often a value is looked at.
 const PERIOD: Duration = Duration::from_millis(50);
 
-/// A factor for timeouts, polling intervals and the labs' lease, for machines that are much slower than usual.
+/// A factor for timeouts, polling intervals, the labs' lease and Raft's timing, for machines that are much slower than
+/// usual.
 pub const SLOWDOWN_VARIABLE: &str = "CLUSTER_TEST_SLOWDOWN";
 
 /// The value of [`SLOWDOWN_VARIABLE`], or 1.

@@ -67,7 +67,7 @@ impl RaftConfig {
             node_id,
             cluster_id,
             advertise,
-            timing: Timing::default(),
+            timing: Timing::default().slowed_down(test_slowdown()),
             log: LogSettings::default(),
             snapshot_every: 8_000,
             snapshot_bytes: 16 << 20,
@@ -119,6 +119,29 @@ impl Default for Timing {
             snapshot_again: Duration::from_secs(60),
         }
     }
+}
+
+impl Timing {
+    fn slowed_down(self, factor: u32) -> Self {
+        Self {
+            heartbeat: self.heartbeat * factor,
+            election_min: self.election_min * factor,
+            election_max: self.election_max * factor,
+            propose: self.propose * factor,
+            majority: self.majority * factor,
+            learn: self.learn * factor,
+            recall: self.recall * factor,
+            snapshot_again: self.snapshot_again,
+        }
+    }
+}
+
+/// The factor by which tests lengthen timeouts on an emulated machine, where several managers would otherwise hold
+/// elections all the time. Release builds ignore it, because the workers' lease must grow with the election timeout:
+/// a deposed leader renews leases until it notices that it has lost its majority.
+fn test_slowdown() -> u32 {
+    let text = std::env::var("CLUSTER_TEST_SLOWDOWN").ok().filter(|_| cfg!(debug_assertions));
+    text.and_then(|text| text.parse().ok()).unwrap_or(1).clamp(1, 100)
 }
 
 fn millis(duration: Duration) -> u64 {

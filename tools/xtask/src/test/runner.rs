@@ -12,6 +12,7 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use cluster_tests::wait::slowdown;
 
 use super::programs::Test;
 use super::report::Report;
@@ -37,10 +38,13 @@ pub enum Load {
 
 impl Load {
     fn of(test: &Test) -> Self {
+        let is_slow_machine = slowdown() > 1;
         match (test.program.package.as_str(), test.program.target.as_str()) {
             ("cluster-tests", "chaos" | "promises") => Self::Exclusive,
+            ("cluster-tests", _) if is_slow_machine => Self::Exclusive,
             ("cluster-tests", _) => Self::Lab,
             ("cluster-sim", _) => Self::Compute,
+            _ if is_slow_machine => Self::Compute,
             _ => Self::Light,
         }
     }

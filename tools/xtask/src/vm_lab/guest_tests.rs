@@ -18,14 +18,14 @@ use crate::{cargo, image, setup};
 const MACHINE: &str = "worker-1";
 /// Their tests all run.
 const PACKAGES: [&str; 3] = ["cluster-network", "cluster-runtime", "cluster-worker"];
-/// The main scenarios, as filters. Under emulation, each takes up to four minutes. Three managers are too slow in
-/// one emulated machine, so the loss of a leader is left to the drill.
-const SCENARIOS: [&str; 9] = [
+/// The main scenarios, as filters. Under emulation, each takes up to four minutes.
+const SCENARIOS: [&str; 10] = [
     "services::a_service_is_created_reached_scaled_updated_and_removed",
     "failures::a_killed_container_is_replaced",
     "failures::a_killed_agent_adopts_its_containers",
     "failures::a_killed_shim_leaves_its_container",
     "failures::a_task_that_eats_too_much_memory",
+    "failures::a_lost_leader_costs_no_write",
     "failures::a_lost_worker_is_replaced",
     "names::an_encrypted_network_reaches_a_worker",
     "volumes::slots_find_their_own_data",
