@@ -72,9 +72,17 @@ async fn a_newer_command_waits_until_every_manager_understands_it() {
         restart(&mut group, at, 2).await;
     }
     let before = group.managers[0].node().propose(write(100)).await.unwrap();
-    let reason = propose_newer(&group, 200).await.unwrap_err();
-    let address = group.managers[2].address.to_string();
-    assert!(reason.contains(&address) && reason.contains("set 2"), "{reason}");
+    // The leader may still name a restarted manager, until that manager has answered it.
+    let (address, deadline) =
+        (group.managers[2].address.to_string(), Instant::now() + HANG_TIMEOUT);
+    loop {
+        let reason = propose_newer(&group, 200).await.unwrap_err();
+        if reason.contains(&address) && reason.contains("set 2") {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{reason}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     // What all understand goes on, and the group agrees.
     let after = group.managers[2].node().propose(write(101)).await.unwrap();
     assert!(after.index > before.index);
