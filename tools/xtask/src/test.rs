@@ -21,8 +21,8 @@ use crate::{cargo, image, setup, tidy, verify};
 
 pub use self::programs::{Program, build};
 use self::report::Report;
-use self::runner::{Job, Load};
-use self::suites::{DEFAULT, SUITES, Suite};
+use self::runner::Job;
+use self::suites::{Check, DEFAULT, SUITES, Suite};
 
 /// A suite's command that takes longer is assumed to hang. The slowest one is the drill, under emulation and with its build.
 const COMMAND_TIMEOUT: &str = "3h";
@@ -74,9 +74,12 @@ impl Args {
         Ok(SUITES.iter().copied().filter(|suite| names.contains(&suite.name)).collect())
     }
 
-    /// Filters select only tests, because a short one would otherwise start a command that takes an hour.
-    fn commands(&self, suite: &Suite) -> &'static [&'static str] {
-        if self.filters.is_empty() { suite.commands } else { &[] }
+    /// A filter must have the whole name of a command, because a short filter would otherwise start one that takes an hour.
+    fn commands(&self, suite: &Suite) -> impl Iterator<Item = &'static Check> {
+        let is_named = |check: &Check| {
+            self.filters.iter().any(|it| it.trim_start_matches("xtask ") == check.name)
+        };
+        suite.commands.iter().filter(move |check| self.filters.is_empty() || is_named(check))
     }
 
     fn selects(&self, name: &str) -> bool {
@@ -133,7 +136,7 @@ fn run_phases(args: &Args, phases: &mut Phases, report: &mut Report) -> Result<(
     if args.list {
         tests.iter().for_each(|(suite, test)| println!("{:10} {}", suite.name, test.full_name()));
         for suite in suites {
-            args.commands(suite).iter().for_each(|line| println!("{:10} xtask {line}", suite.name));
+            args.commands(suite).for_each(|it| println!("{:10} xtask {}", suite.name, it.name));
         }
         return Ok(());
     }
@@ -172,12 +175,12 @@ fn run_suite(
         })?;
     }
     let xtask = cargo::metadata()?.target_directory.join("debug/xtask");
-    for line in args.commands(suite) {
+    for Check { arguments, .. } in args.commands(suite) {
         let mut command = Command::new("timeout");
         command.args(["--foreground", "--kill-after=1m", COMMAND_TIMEOUT]);
-        let run = || cargo::run(command.arg(&xtask).args(line.split(' ')));
-        let passed = phases.run(&format!("{}: xtask {line}", suite.name), run).is_ok();
-        report.add_command(line, passed);
+        let run = || cargo::run(command.arg(&xtask).args(arguments.split(' ')));
+        let passed = phases.run(&format!("{}: xtask {arguments}", suite.name), run).is_ok();
+        report.add_command(arguments, passed);
     }
     Ok(())
 }
@@ -189,15 +192,12 @@ pub struct Plan {
     pub filters: Vec<String>,
 }
 
-/// Runs the [`Plan`] in this file, on a machine that has no cargo and is too slow for several labs at once.
+/// Runs the [`Plan`] in this file, on a machine that has no cargo.
 pub fn run_prebuilt(file: &Path) -> Result<()> {
     let text = fs::read(file).with_context(|| format!("reading {}", file.display()))?;
     let Plan { programs, filters } = serde_json::from_slice(&text).context("reading the plan")?;
     let mut jobs: Vec<Job> = programs::list(&programs)?.into_iter().map(Job::from).collect();
     jobs.retain(|job| filters.iter().any(|filter| job.name.contains(filter.as_str())));
-    for job in &mut jobs {
-        job.load = if job.load == Load::Light { Load::Compute } else { Load::Exclusive };
-    }
     let mut report = Report::default();
     runner::run(jobs, true, &mut report);
     report.print(&file.with_file_name("test-times.txt"))?;

@@ -17,7 +17,14 @@ pub struct Suite {
     /// The rest of the set-up. It may change the programs that the jobs run.
     pub prepare: fn(&mut [Job]) -> Result<()>,
     /// Commands of xtask that count as tests. They do their own set-up.
-    pub commands: &'static [&'static str],
+    pub commands: &'static [Check],
+}
+
+/// A command of xtask that counts as a test.
+pub struct Check {
+    /// The filter that selects it.
+    pub name: &'static str,
+    pub arguments: &'static str,
 }
 
 impl Suite {
@@ -207,7 +214,11 @@ const RELEASE: Suite = Suite {
     tests: &["cluster-tests::it releases::", "cluster-tests::promises "],
     tools: &[setup::XZ],
     prepare: |_| Ok(()),
-    commands: &["lint", "dependencies", "deb --programs"],
+    commands: &[
+        Check { name: "scripts", arguments: "lint" },
+        Check { name: "dependencies", arguments: "dependencies" },
+        Check { name: "packages", arguments: "deb --programs" },
+    ],
 };
 
 const SIM: Suite = Suite {
@@ -220,7 +231,7 @@ const SIM: Suite = Suite {
         jobs.iter_mut().for_each(|job| job.program.clone_from(&optimised.path));
         Ok(())
     },
-    commands: &["bench check"],
+    commands: &[Check { name: "instructions", arguments: "bench check" }],
 };
 
 pub const VM: Suite = Suite {
@@ -229,7 +240,7 @@ pub const VM: Suite = Suite {
     tests: &[],
     tools: &[],
     prepare: |_| Ok(()),
-    commands: &["vm-lab run"],
+    commands: &[Check { name: "drill", arguments: "vm-lab run" }],
 };
 
 /// Prefixes of the default tests that need root, or programs that only root can install.
