@@ -42,15 +42,23 @@ pub struct Target {
     pub test: bool,
 }
 
-/// The start of a command that builds with the optimised profile `sim`. It always names both packages, so that their
-/// dependencies get the same features and are built once.
-pub const BUILD_OPTIMISED: [&str; 4] =
-    ["build", "--profile=sim", "--package=cluster-sim", "--package=cluster-growth"];
+/// A `cargo build` that shares its compiled crates with the build of the tests. Cargo chooses the same features only if
+/// the whole workspace and a target with development dependencies are selected, so this also builds a small example.
+pub fn build_with_test_features() -> Command {
+    cargo(["build", "--workspace", "--example=startup"])
+}
 
-/// Builds one program with [`BUILD_OPTIMISED`], and returns its path.
+/// A `cargo build` that optimises the crates which the simulation spends its time in.
+pub fn build_optimised() -> Result<Command> {
+    let mut command = build_with_test_features();
+    command.arg("--config").arg(metadata()?.workspace_root.join(".cargo/optimised.toml"));
+    Ok(command)
+}
+
+/// Builds one program with [`build_optimised`], and returns its path.
 pub fn optimised_program(name: &str) -> Result<PathBuf> {
-    run(cargo(BUILD_OPTIMISED).args(["--bin", name]))?;
-    Ok(metadata()?.target_directory.join("sim").join(name))
+    run(build_optimised()?.args(["--bin", name]))?;
+    Ok(metadata()?.target_directory.join("debug").join(name))
 }
 
 /// Reads the workspace members; respects `CARGO_TARGET_DIR` and cargo's configuration.

@@ -19,14 +19,20 @@ use crate::cargo;
 const ANSWER_WITHIN: Duration = Duration::from_millis(400);
 const POLL: Duration = Duration::from_millis(2);
 
-/// Crates whose programs a lab needs.
-const PROGRAMS: [&str; 5] =
-    ["cluster-manager", "cluster-worker", "cluster-runtime", "cluster-ctl", "cluster-chaos"];
+/// The programs that a lab needs, each after its package. `clusterctl lab chaos` starts the last one.
+const PROGRAMS: [(&str, &str); 6] = [
+    ("cluster-ctl", "clusterctl"),
+    ("cluster-manager", "cluster-manager"),
+    ("cluster-runtime", "cluster-shim"),
+    ("cluster-worker", "cluster-worker"),
+    ("cluster-worker", "cluster-worker-shim"),
+    ("cluster-chaos", "cluster-chaos"),
+];
 
 /// What the programs are built for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Speed {
-    /// Not optimised, with what building `xtask` made already: ready in half the time.
+    /// Not optimised, and shared with the build of the tests.
     OfBuilding,
     /// As users get them.
     OfRunning,
@@ -52,16 +58,17 @@ impl Cluster {
         if let Some(folder) = present {
             return folder.canonicalize().with_context(|| format!("opening {}", folder.display()));
         }
-        let (option, folder) = match speed {
-            Speed::OfBuilding => (None, "debug"),
-            Speed::OfRunning => (Some("--release"), "release"),
+        let (mut command, folder) = match speed {
+            Speed::OfBuilding => (cargo::build_with_test_features(), "debug"),
+            Speed::OfRunning => (cargo::cargo(["build", "--release"]), "release"),
         };
-        // What users need is the default of the workspace; chaos is started by clusterctl.
-        let mut command = cargo::cargo(["build"]);
-        for package in PROGRAMS {
-            command.args(["--package", package]);
+        for (package, program) in PROGRAMS {
+            command.args(["--bin", program]);
+            if speed == Speed::OfRunning {
+                command.args(["--package", package]);
+            }
         }
-        cargo::run(command.args(["--bins"]).args(option))?;
+        cargo::run(&mut command)?;
         Ok(cargo::metadata()?.target_directory.join(folder))
     }
 

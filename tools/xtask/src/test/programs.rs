@@ -69,7 +69,7 @@ pub fn build(strict: bool) -> Result<Vec<Program>> {
 
 /// Builds the simulation's tests with optimisation, and returns their program.
 pub fn build_simulation() -> Result<Program> {
-    let mut command = cargo::cargo(cargo::BUILD_OPTIMISED);
+    let mut command = cargo::build_optimised()?;
     command.arg("--test=simulation");
     test_programs(command)?.pop().context("cargo built no test program for the simulation")
 }
