@@ -7,7 +7,6 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use cluster_identity::{Ca, Context, DEFAULT_VALIDITY, Identity, SecretPem, now_unix};
-use cluster_lab::Lab;
 use cluster_tests::{Cluster, install, released};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -85,17 +84,17 @@ impl Release {
     /// Like [`Release::unpack`], with the date of all nodes shifted.
     pub fn unpack_at(&self, locked: bool, offset_s: i64) -> Cluster {
         let base = install::lab_base();
-        Lab::remove_in(base, LAB).expect("what an earlier run left goes away");
-        released::link(&programs(), &released::DAEMONS, &install::bin_dir());
-        released::link(&programs(), &["clusterctl"], &install::bin_dir());
-        released::unpack(&self.file("lab.tar.gz"), base);
-        if locked {
-            let manager = base.join(LAB).join(MANAGER);
-            fs::remove_dir_all(manager.join("data")).expect("the open folder goes away");
-            released::unpack(&self.file("locked.tar.gz"), &manager);
-        }
-        shift_clocks(&base.join(LAB).join("lab.json"), offset_s);
-        let cluster = Cluster::of_folder(LAB);
+        let cluster = Cluster::started(LAB, || {
+            released::link(&programs(), &released::DAEMONS, &install::bin_dir());
+            released::link(&programs(), &["clusterctl"], &install::bin_dir());
+            released::unpack(&self.file("lab.tar.gz"), base);
+            if locked {
+                let manager = base.join(LAB).join(MANAGER);
+                fs::remove_dir_all(manager.join("data")).expect("the open folder goes away");
+                released::unpack(&self.file("locked.tar.gz"), &manager);
+            }
+            shift_clocks(&base.join(LAB).join("lab.json"), offset_s);
+        });
         self.renew_certificates(&cluster, locked, now_unix().saturating_add_signed(offset_s));
         cluster
     }

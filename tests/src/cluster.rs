@@ -11,7 +11,7 @@ use cluster_lab::{Lab, LabOptions, Place};
 use nix::fcntl::{Flock, FlockArg};
 use serde_json::Value;
 
-use crate::wait::{SLOWDOWN_VARIABLE, slowdown};
+use crate::wait::slowdown;
 use crate::{http, install, until};
 
 /// Bound on things that take well under a second on an idle machine.
@@ -22,6 +22,12 @@ pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lease of a cluster that was created without `--lease`.
 const DEFAULT_LEASE: Duration = Duration::from_secs(3);
+
+/// The default of `clusterctl --timeout`.
+const CLIENT_TIMEOUT_S: u32 = 10;
+
+/// Debug builds of the manager multiply Raft's timing by this. Only labs set it, because they also lengthen the lease.
+const RAFT_SLOWDOWN_VARIABLE: &str = "CLUSTER_TEST_RAFT_SLOWDOWN";
 
 /// Options of services whose tasks wait for their node, however long it is away.
 pub const PATIENTLY: [&str; 2] = ["--on-disconnect", "wait"];
@@ -34,7 +40,7 @@ pub struct Cluster {
     lab: Option<Lab>,
     name: String,
     /// Other tests wait with a lab of this name until this one is gone.
-    _name_taken: Option<Flock<File>>,
+    _name_taken: Flock<File>,
 }
 
 /// What a command did.
@@ -86,7 +92,7 @@ impl Cluster {
         options.workers = workers;
         adjust(&mut options);
         if slowdown() > 1 {
-            options.env.push((SLOWDOWN_VARIABLE.to_owned(), slowdown().to_string()));
+            options.env.push((RAFT_SLOWDOWN_VARIABLE.to_owned(), slowdown().to_string()));
             options.ready_within *= slowdown();
             options.lease = options.lease.max(Some(DEFAULT_LEASE * slowdown()));
         }
@@ -102,19 +108,13 @@ impl Cluster {
                 panic!("the lab {name} does not come up: {text}");
             }
         };
-        Self { lab: Some(lab), name: name.to_owned(), _name_taken: Some(name_taken) }
+        Self { lab: Some(lab), name: name.to_owned(), _name_taken: name_taken }
     }
 
-    /// Takes over a lab whose folder is there already; nothing of it runs yet.
-    pub fn of_folder(name: &str) -> Self {
-        let lab = Lab::open_in(install::lab_base(), name).expect("the lab's folder");
-        Self { lab: Some(lab), name: name.to_owned(), _name_taken: None }
-    }
-
-    /// Takes over a lab of this name that `up` starts.
+    /// Takes over a lab of this name that `up` starts or unpacks.
     pub fn started(name: &str, up: impl FnOnce()) -> Self {
         let taken = take(name);
-        let mut cluster = Self { lab: None, name: name.to_owned(), _name_taken: Some(taken) };
+        let mut cluster = Self { lab: None, name: name.to_owned(), _name_taken: taken };
         up();
         cluster.lab = Some(Lab::open_in(install::lab_base(), name).expect("the lab is there"));
         cluster
@@ -149,6 +149,9 @@ impl Cluster {
             "--context-file".to_owned(),
             context.display().to_string(),
         ];
+        if slowdown() > 1 && !args.contains(&"--timeout") {
+            argv.push(format!("--timeout={}s", CLIENT_TIMEOUT_S * slowdown()));
+        }
         argv.extend(args.iter().map(|arg| (*arg).to_owned()));
         self.lab().exec_output(place, &argv).expect("clusterctl starts").into()
     }
@@ -246,6 +249,11 @@ impl Cluster {
 
     /// Asks a node's program to stop, and waits for its end.
     pub fn stop_agent(&self, node: &str, program: &str) -> Duration {
+        self.stop_agent_with("-TERM", node, program)
+    }
+
+    /// The same with a signal, given as an option of `kill`.
+    pub fn stop_agent_with(&self, signal: &str, node: &str, program: &str) -> Duration {
         let processes = self.lab().processes(node).expect("the node's processes");
         // A worker has other processes of that name, which go on without it.
         let is_agent = |argv: &[String]| {
@@ -256,7 +264,7 @@ impl Cluster {
         let agent =
             processes.iter().find(|process| process.cgroup == "agent" && is_agent(&process.argv));
         let pid = agent.unwrap_or_else(|| panic!("{node} runs no {program}: {processes:?}")).pid;
-        let status = std::process::Command::new("kill").arg(pid.to_string()).status();
+        let status = std::process::Command::new("kill").arg(signal).arg(pid.to_string()).status();
         assert!(status.expect("kill runs").success());
         until(&format!("{program} on {node} ends"), SOON, || {
             match self.lab().agent_exit(node).map_err(|error| error.to_string())? {
@@ -346,11 +354,25 @@ impl Cluster {
 fn take(name: &str) -> Flock<File> {
     let base = install::lab_base();
     std::fs::create_dir_all(base).expect("the folder for labs");
-    let path = base.join(format!("{name}.lock"));
-    let file = File::create(path).expect("the file that says who has the name");
+    let file = lock_file(name).expect("the file that says who has the name");
     let taken = Flock::lock(file, FlockArg::LockExclusive).expect("the name");
     Lab::remove_in(base, name).expect("what an earlier run left goes away");
     taken
+}
+
+fn lock_file(name: &str) -> std::io::Result<File> {
+    File::create(install::lab_base().join(format!("{name}.lock")))
+}
+
+/// Removes the labs of tests that were interrupted or killed. Running tests keep theirs.
+pub fn remove_abandoned_labs() {
+    for name in Lab::names_in(install::lab_base()) {
+        let lock = |file| Flock::lock(file, FlockArg::LockExclusiveNonblock).ok();
+        let Some(_lock) = lock_file(&name).ok().and_then(lock) else { continue };
+        if let Err(error) = Lab::remove_in(install::lab_base(), &name) {
+            eprintln!("warning: the lab {name} of an earlier test was not removed: {error}");
+        }
+    }
 }
 
 impl Drop for Cluster {

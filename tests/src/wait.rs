@@ -11,9 +11,14 @@ pub const SLOWDOWN_VARIABLE: &str = "CLUSTER_TEST_SLOWDOWN";
 
 /// The value of [`SLOWDOWN_VARIABLE`], or 1.
 pub fn slowdown() -> u32 {
-    let Ok(text) = std::env::var(SLOWDOWN_VARIABLE) else { return 1 };
+    try_slowdown().unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// Like [`slowdown`], with an error for an invalid value.
+pub fn try_slowdown() -> Result<u32, String> {
+    let Ok(text) = std::env::var(SLOWDOWN_VARIABLE) else { return Ok(1) };
     let factor = text.parse().ok().filter(|factor| (1..=100).contains(factor));
-    factor.unwrap_or_else(|| panic!("{SLOWDOWN_VARIABLE} must be a whole number from 1 to 100"))
+    factor.ok_or_else(|| format!("{SLOWDOWN_VARIABLE} must be a whole number from 1 to 100"))
 }
 
 /// Looks until `look` answers; panics with what it said last when `bound` has passed. Answers how

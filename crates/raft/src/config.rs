@@ -136,11 +136,11 @@ impl Timing {
     }
 }
 
-/// The factor by which tests lengthen timeouts on an emulated machine, where several managers would otherwise hold
-/// elections all the time. Release builds ignore it, because the workers' lease must grow with the election timeout:
-/// a deposed leader renews leases until it notices that it has lost its majority.
+/// The factor by which the labs of tests lengthen timeouts on an emulated machine, where several managers would
+/// otherwise hold elections all the time. Release builds ignore it, because the workers' lease must grow with the election
+/// timeout: a deposed leader renews leases until it notices that it has lost its majority.
 fn test_slowdown() -> u32 {
-    let text = std::env::var("CLUSTER_TEST_SLOWDOWN").ok().filter(|_| cfg!(debug_assertions));
+    let text = std::env::var("CLUSTER_TEST_RAFT_SLOWDOWN").ok().filter(|_| cfg!(debug_assertions));
     text.and_then(|text| text.parse().ok()).unwrap_or(1).clamp(1, 100)
 }
 

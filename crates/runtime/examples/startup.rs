@@ -2,6 +2,8 @@
 //!
 //! `cargo build -p cluster-runtime --bins && cargo run -p cluster-runtime --features testing --example startup [libcontainer|runc]`
 //! as root; the shim is looked for beside the folder of the example.
+//!
+//! xtask names this example in its builds (`build_with_test_features`), so rename it there too.
 
 use std::fs;
 use std::time::{Duration, Instant};

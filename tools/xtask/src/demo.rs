@@ -7,6 +7,7 @@
 
 mod software;
 
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use cluster_lab::{Lab, LabOptions};
 use cluster_registries::{Images, Registry, Sockets};
+use nix::fcntl::{Flock, FlockArg};
 
 use crate::cargo;
 use crate::cluster::{Cluster, Replica, Speed, kill_process};
@@ -24,6 +26,7 @@ use crate::phases::Phases;
 use crate::setup;
 
 const NAME: &str = "demo";
+const LOCK_FILE: &str = "/run/cluster-demo.lock";
 const PATIENCE: Duration = Duration::from_secs(30);
 /// In memory, of which only what is written is taken.
 const WORKER_DISK: u64 = 4 << 30;
@@ -46,6 +49,13 @@ pub struct Args {
     keep: bool,
 }
 
+/// The demo replaces the lab of an earlier one, which must have ended.
+fn lock() -> Result<Flock<File>> {
+    let file = File::create(LOCK_FILE).with_context(|| format!("creating {LOCK_FILE}"))?;
+    let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock);
+    lock.ok().context("another demo is running on this machine; wait until it ends")
+}
+
 pub fn run(args: &Args) -> Result<()> {
     let mut phases = Phases::new();
     phases.run("set-up", || setup::ensure(&[setup::LAB]))?;
@@ -55,6 +65,7 @@ pub fn run(args: &Args) -> Result<()> {
     let build_images = || phases.run("images of software", || images::build(software::IMAGES));
     let others = args.software.then(build_images).transpose()?;
 
+    let _lock = lock()?;
     interrupt::remove_labs(&[NAME])?;
     let begin = Instant::now();
     say("A cluster on this machine: three managers, three workers, each a host of its own.");

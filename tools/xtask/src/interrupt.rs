@@ -8,7 +8,7 @@ use cluster_lab::{Lab, default_base};
 use nix::sys::signal::{SigSet, Signal};
 
 /// As shells report a command that Ctrl-C ended.
-const INTERRUPTED: i32 = 130;
+pub const INTERRUPTED: i32 = 130;
 
 /// From now on SIGINT and SIGTERM remove the labs `names` and end this process. Call it from the
 /// main thread before others are started, since threads inherit what is blocked.

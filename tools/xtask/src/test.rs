@@ -1,5 +1,6 @@
 //! `cargo xtask test`: sets up, builds and runs the default tests, or the selected suites.
 
+mod cleanup;
 mod panics;
 mod programs;
 mod report;
@@ -76,10 +77,22 @@ impl Args {
 
     /// A filter must have the whole name of a command, because a short filter would otherwise start one that takes an hour.
     fn commands(&self, suite: &Suite) -> impl Iterator<Item = &'static Check> {
-        let is_named = |check: &Check| {
-            self.filters.iter().any(|it| it.trim_start_matches("xtask ") == check.name)
-        };
+        let is_named = |check: &Check| self.filters.iter().any(|filter| filter == check.name);
         suite.commands.iter().filter(move |check| self.filters.is_empty() || is_named(check))
+    }
+
+    /// Fails for a filter that selects nothing, so that a misspelt name does not pass unnoticed beside a correct one.
+    fn check_filters(&self, suites: &[&Suite], test_names: &[String]) -> Result<()> {
+        for filter in &self.filters {
+            let mut commands = suites.iter().flat_map(|suite| suite.commands);
+            ensure!(
+                commands.any(|check| check.name == filter)
+                    || test_names.iter().any(|name| name.contains(filter.as_str())),
+                "the filter `{filter}` matches no test of the selected suites; \
+                 `cargo xtask test --all --list` lists all tests"
+            );
+        }
+        Ok(())
     }
 
     fn selects(&self, name: &str) -> bool {
@@ -96,8 +109,11 @@ fn commit_count() -> Result<usize> {
 }
 
 pub fn run(args: &Args) -> Result<()> {
+    cluster_tests::wait::try_slowdown().map_err(anyhow::Error::msg)?;
+    cleanup::on_interrupt()?;
     let (mut phases, mut report) = (Phases::new(), Report::default());
     let outcome = run_phases(args, &mut phases, &mut report);
+    cleanup::remove_labs();
     if args.list {
         return outcome;
     }
@@ -133,10 +149,12 @@ fn run_phases(args: &Args, phases: &mut Phases, report: &mut Report) -> Result<(
     tests.retain(|(suite, test)| {
         suites.iter().any(|it| it.name == suite.name) && args.selects(&test.full_name())
     });
+    let names: Vec<String> = tests.iter().map(|(_, test)| test.full_name()).collect();
+    args.check_filters(&suites, &names)?;
     if args.list {
         tests.iter().for_each(|(suite, test)| println!("{:10} {}", suite.name, test.full_name()));
         for suite in suites {
-            args.commands(suite).for_each(|it| println!("{:10} xtask {}", suite.name, it.name));
+            args.commands(suite).for_each(|it| println!("{:10} {}", suite.name, it.name));
         }
         return Ok(());
     }
@@ -175,12 +193,16 @@ fn run_suite(
         })?;
     }
     let xtask = cargo::metadata()?.target_directory.join("debug/xtask");
-    for Check { arguments, .. } in args.commands(suite) {
+    for Check { name, arguments } in args.commands(suite) {
+        if !setup::is_root() {
+            report.without_root.push((*name).to_owned());
+            continue;
+        }
         let mut command = Command::new("timeout");
         command.args(["--foreground", "--kill-after=1m", COMMAND_TIMEOUT]);
         let run = || cargo::run(command.arg(&xtask).args(arguments.split(' ')));
         let passed = phases.run(&format!("{}: xtask {arguments}", suite.name), run).is_ok();
-        report.add_command(arguments, passed);
+        report.add_command(name, passed);
     }
     Ok(())
 }
@@ -202,4 +224,36 @@ pub fn run_prebuilt(file: &Path) -> Result<()> {
     runner::run(jobs, true, &mut report);
     report.print(&file.with_file_name("test-times.txt"))?;
     report.verdict(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    fn parse(arguments: &[&str]) -> Args {
+        Cli::parse_from(["test"].iter().chain(arguments)).args
+    }
+
+    #[test]
+    fn a_command_is_selected_only_by_its_whole_name() {
+        let selected = |filter| parse(&[filter]).commands(&suites::VM).count();
+        assert_eq!((selected("drill"), selected("dri")), (1, 0));
+    }
+
+    #[test]
+    fn every_filter_must_select_something() {
+        let tests = ["cluster-network::it mesh::connects".to_owned()];
+        parse(&["mesh::", "drill"]).check_filters(SUITES, &tests).unwrap();
+        let error = parse(&["mesh::", "mseh::"]).check_filters(SUITES, &tests).unwrap_err();
+        assert!(error.to_string().contains("`mseh::`"), "{error}");
+        parse(&["drill"]).check_filters(&[&DEFAULT], &tests).unwrap_err();
+    }
 }

@@ -50,10 +50,10 @@ impl Report {
     }
 
     /// Records the result of an xtask command that is part of a suite.
-    pub fn add_command(&mut self, line: &str, passed: bool) {
+    pub fn add_command(&mut self, name: &str, passed: bool) {
         match passed {
             true => self.passed += 1,
-            false => self.add_failure(format!("xtask {line}")),
+            false => self.add_failure(name.to_owned()),
         }
     }
 
@@ -108,7 +108,7 @@ impl Report {
             skipped.map(|(name, _)| format!("skipped, and not listed in skipped.rs: {name}"));
         let problems: Vec<String> = failed.chain(flaky).chain(skipped).collect();
         ensure!(problems.is_empty(), "the tests did not pass\n    {}", problems.join("\n    "));
-        ensure!(self.passed + self.skipped.len() > 0, "no test that can run here has such a name");
+        ensure!(self.passed > 0, "none of the selected tests can run here");
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use cluster_tests::wait::slowdown;
 
 use super::programs::Test;
 use super::report::Report;
-use super::{panics, skipped};
+use super::{cleanup, panics, skipped};
 
 /// The exit code of `timeout` after it has terminated the test.
 const TIMED_OUT: i32 = 124;
@@ -126,6 +126,8 @@ fn run_parallel(mut jobs: Vec<Job>, capacity: usize, report: &mut Report) -> Vec
             });
         }
         let (job, duration, outcome) = results.recv().expect("this function holds a sender");
+        // An interrupted test has not failed, so it is not reported.
+        drop(cleanup::postpone());
         free += job.load.weight(capacity);
         if matches!(outcome, Outcome::Failed(_)) {
             failed.push(job.clone());
@@ -143,6 +145,7 @@ fn execute(job: &Job) -> Outcome {
 }
 
 fn try_execute(job: &Job) -> Result<Outcome> {
+    let _running = cleanup::postpone();
     let limit = job.load.timeout_seconds().to_string();
     let record = tempfile::NamedTempFile::new().context("creating a panic record")?;
     // Some tests run daemons as other users.

@@ -1,0 +1,45 @@
+//! Removes the labs of tests that Ctrl-C or a timeout has ended.
+
+use std::process::exit;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::thread;
+
+use anyhow::{Context, Result};
+use cluster_tests::cluster::remove_abandoned_labs;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::interrupt::INTERRUPTED;
+
+/// Each running test has a read lock. The signal handler takes the write lock, and exits with it.
+static RUNNING: RwLock<()> = RwLock::new(());
+
+/// Postpones the signal handler while the result lives. After a signal, this never returns.
+pub fn postpone() -> RwLockReadGuard<'static, ()> {
+    RUNNING.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub fn remove_labs() {
+    let _running = postpone();
+    remove_abandoned_labs();
+}
+
+/// Makes SIGINT and SIGTERM wait for the running tests, remove their labs and exit. The signals are not blocked
+/// as in [`crate::interrupt`], because the tests would inherit that and ignore Ctrl-C.
+pub fn on_interrupt() -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let listen = |kind| runtime.block_on(async { signal(kind) }).context("listening for signals");
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
+    thread::spawn(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+        });
+        let _stopped = RUNNING.write();
+        remove_abandoned_labs();
+        exit(INTERRUPTED);
+    });
+    Ok(())
+}
