@@ -97,6 +97,22 @@ fn databases_outlive_their_managers_and_then_their_machine() {
     }
 }
 
+/// systemd sends SIGINT to the worker when the machine shuts down.
+#[test]
+fn a_planned_shutdown_of_the_home_loses_no_row() {
+    let site = Site::up("data-reboot", 2, &["postgres"]);
+    let db = site.on_the_first_worker(|| site.database(Kind::Postgres, "db", 5432, COPIED));
+    let writer = site.write(&db);
+    let (home, second) = site.protected("db");
+    site.goes_on(&writer);
+    site.cluster.stop_agent_with("-INT", &home, "cluster-worker");
+    let was_stopped = !serves(&site, &home);
+    site.lab().kill(&home).expect("power-off");
+    site.has_every_row(&writer);
+    assert!(was_stopped, "PostgreSQL outlived its worker");
+    assert_eq!(site.part("db")["node"], second);
+}
+
 /// Does `work` while the processes of all workers are listed every 20 ms: never are there servers on two.
 fn with_one_server<T>(site: &Site, work: impl FnOnce() -> T) -> T {
     /// Also when `work` panics.

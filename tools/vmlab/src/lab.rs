@@ -230,11 +230,18 @@ impl VmLab {
 
     /// Starts an orderly reboot; does not wait.
     pub fn reboot(&self, name: &str) -> Result<()> {
+        self.end_system(name, "reboot")
+    }
+
+    /// Starts an orderly shutdown; does not wait.
+    pub fn shut_down(&self, name: &str) -> Result<()> {
+        self.end_system(name, "poweroff")
+    }
+
+    fn end_system(&self, name: &str, verb: &str) -> Result<()> {
         // The delay lets ssh return, and the shared connection end, before the network goes down.
-        self.script(
-            name,
-            "systemd-run --quiet --on-active=2 --timer-property=AccuracySec=1 systemctl reboot",
-        )?;
+        let delayed = "systemd-run --quiet --on-active=2 --timer-property=AccuracySec=1";
+        self.script(name, &format!("{delayed} systemctl {verb}"))?;
         ssh::disconnect(&self.folder, name);
         Ok(())
     }

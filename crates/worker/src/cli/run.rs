@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use cluster_daemon::shutdown::Signals;
+use cluster_daemon::shutdown::{Signal, Signals};
 use cluster_daemon::{
     DataDirLock, Failure, OnError, Scope, build_info, memory, panics, systemd, telemetry,
 };
@@ -20,6 +20,7 @@ use cluster_runtime::embedded::cdi_folders;
 use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime};
 use tokio::sync::watch;
 
+use super::shutdown::extend_stop_timeout;
 use super::{RunArgs, address, network, resources};
 use crate::contact::SessionState;
 use crate::images::socket::Listening;
@@ -78,7 +79,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     tracing::info!(version = %build_info(), data_dir = %data.root().display(), "worker starting");
     let scope = Scope::root("worker");
     systemd::status("starting");
-    let (worker, newcomer) = tokio::select! {
+    let (worker, copies, newcomer) = tokio::select! {
         begun = begin(&args, data.clone(), &scope) => begun?,
         signal = signals.recv() => {
             tracing::info!(%signal, "stopping before the start was complete");
@@ -90,6 +91,9 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     scope.spawn("watchdog", OnError::Log, watchdog(worker.pulse.clone()));
     let outcome = tokio::select! {
         signal = signals.recv() => {
+            if signal == Signal::Interrupt {
+                prepare_planned_stop(&copies, &mut signals).await;
+            }
             tracing::info!(%signal, "worker stopping; containers run on");
             systemd::stopping("stopping; containers run on");
             Ok(())
@@ -112,6 +116,16 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
         ingress::forget(&data);
     }
     outcome
+}
+
+/// SIGTERM announces a restart, and SIGINT a stop that outlasts the leases of volumes. A second signal ends the wait.
+async fn prepare_planned_stop(copies: &Copies, signals: &mut Signals) {
+    systemd::stopping("sending the last changes to second copies");
+    tokio::select! {
+        () = copies.ship_final_rounds() => {}
+        _ = signals.recv() => {}
+        never = extend_stop_timeout() => match never {},
+    }
 }
 
 fn why(failure: Failure) -> anyhow::Error {
@@ -154,7 +168,11 @@ async fn watchdog(pulse: Arc<Pulse>) {
 }
 
 /// Also returns whether it is the first start of this node.
-async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(Worker, bool)> {
+async fn begin(
+    args: &RunArgs,
+    data: DataDir,
+    scope: &Scope,
+) -> anyhow::Result<(Worker, Arc<Copies>, bool)> {
     // Before anything is joined.
     let reserve = args.system_reserve.unwrap_or_default();
     let refused = |problem: String| anyhow::anyhow!(problem);
@@ -236,7 +254,7 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
     scope.spawn_cooperative("forwarding", OnError::Log, |stop| {
         worker.forwarding.clone().run(args.listen_address(advertise), stop)
     });
-    let receiving = volumes::receiving::run(volumes.clone(), copies, worker.logs.clone());
+    let receiving = volumes::receiving::run(volumes.clone(), copies.clone(), worker.logs.clone());
     scope.spawn("data", OnError::Shutdown, receiving);
     let room = keep_room(node.clone(), kept_images.clone(), args.image_disk_limit);
     scope.spawn("images", OnError::Log, room);
@@ -255,7 +273,7 @@ async fn begin(args: &RunArgs, data: DataDir, scope: &Scope) -> anyhow::Result<(
     let devices = describe::follow_devices(node.announced.labels.clone(), cdi_folders(), own);
     scope.spawn("devices", OnError::Log, devices);
     tracing::info!(node_id, name, address = %advertise, "ready");
-    Ok((worker, newcomer))
+    Ok((worker, copies, newcomer))
 }
 
 fn serve_metrics(

@@ -6,6 +6,7 @@
 //! task says that the machine stopped it, so that no job counts as done or failed for that.
 //! *On failure* of one container the others are stopped all the same.
 
+use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,7 +18,6 @@ use cluster_daemon::{DataDirLock, LockError, systemd};
 use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime, Exit, Observed, Runtime, Signal, State};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use tokio::time::MissedTickBehavior;
 
 use crate::node::data_dir::DataDir;
 use crate::task::container::{GRACE_LABEL, STOP_SIGNAL_LABEL};
@@ -26,8 +26,8 @@ use crate::{ingress, traffic};
 /// Of a container that says nothing else.
 const GRACE: Duration = Duration::from_secs(10);
 /// How often the service manager is asked for more time, and for how much.
-const ASK_PERIOD: Duration = Duration::from_secs(5);
-const MORE: Duration = Duration::from_secs(30);
+const EXTENSION_PERIOD: Duration = Duration::from_secs(5);
+const EXTENSION: Duration = Duration::from_secs(30);
 
 /// Stop all containers of this node, each with its own stop signal and grace period.
 ///
@@ -73,20 +73,26 @@ pub(super) fn run(args: StopArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("starting the async runtime")?.block_on(async {
         let containers = EmbeddedRuntime::open(config)?;
-        stop_all(&containers, &data, systemd::extend).await?;
+        tokio::select! {
+            biased;
+            never = extend_stop_timeout() => match never {},
+            stopped = stop_all(&containers, &data) => stopped?,
+        }
         ingress::clear(&args.run_dir, &args.cgroup_parent).await;
         traffic::stop(&args.run_dir).await;
         Ok(())
     })
 }
 
-/// Ends all that live. `ask` is called again and again with how much more time is needed at least.
-async fn stop_all(
-    runtime: &dyn Runtime,
-    data: &DataDir,
-    ask: impl Fn(Duration),
-) -> anyhow::Result<()> {
-    ask(MORE);
+/// Keeps systemd from killing this process for a slow stop.
+pub(super) async fn extend_stop_timeout() -> Infallible {
+    loop {
+        systemd::extend(EXTENSION);
+        tokio::time::sleep(EXTENSION_PERIOD).await;
+    }
+}
+
+async fn stop_all(runtime: &dyn Runtime, data: &DataDir) -> anyhow::Result<()> {
     let found = runtime.recover().await.context("finding containers")?;
     let living = found.iter().filter(|container| !matches!(container.state, State::Exited(_)));
     let mut ending: FuturesUnordered<_> = living
@@ -97,21 +103,13 @@ async fn stop_all(
         .collect();
     tracing::info!(containers = ending.len(), "stopping all containers");
     let mut failed = 0;
-    let mut asking = tokio::time::interval(ASK_PERIOD);
-    asking.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            ended = ending.next() => match ended {
-                Some((container, Ok(exit))) => {
-                    tracing::info!(id = %container.id, code = exit.code, "container stopped");
-                }
-                Some((container, Err(error))) => {
-                    failed += 1;
-                    tracing::error!(id = %container.id, %error, "a container cannot be stopped");
-                }
-                None => break,
-            },
-            _ = asking.tick() => ask(MORE),
+    while let Some((container, ended)) = ending.next().await {
+        match ended {
+            Ok(exit) => tracing::info!(id = %container.id, code = exit.code, "container stopped"),
+            Err(error) => {
+                failed += 1;
+                tracing::error!(id = %container.id, %error, "a container cannot be stopped");
+            }
         }
     }
     match failed {

@@ -37,6 +37,11 @@ impl Copies {
         tokio::join!(self.shipper.run(), self.holder.run());
     }
 
+    /// Prepares a planned stop of the worker, after which second copies may take over. [`Self::run`] must go on meanwhile.
+    pub async fn ship_final_rounds(&self) {
+        self.shipper.ship_final_rounds().await;
+    }
+
     /// A connection of another worker.
     pub async fn serve(&self, connection: impl Connection) -> io::Result<()> {
         self.serve_opened(Opened::read(connection).await?).await

@@ -32,7 +32,7 @@ const BLAMED_MS: u64 = 5_000;
 pub struct Leases {
     folder: PathBuf,
     known: Mutex<Known>,
-    /// Notified when a container may be allowed to begin that was not.
+    /// Notified when a container may be allowed to begin that was not, and on release.
     pub news: Notify,
 }
 
@@ -46,6 +46,8 @@ struct Known {
     heard: Option<Moment>,
     /// Writes that failed in a row.
     failures: u32,
+    /// The worker is about to stop for longer than a lease.
+    is_released: bool,
 }
 
 struct Armed {
@@ -96,6 +98,20 @@ impl Leases {
             known.renew(path, sent);
             self.news.notify_waiters();
         }
+    }
+
+    /// Makes supervisors stop all tasks with a lease, and start no others. Renewals go on, so that shims do not kill these
+    /// tasks during their grace periods.
+    pub fn release(&self) {
+        lock(&self.known).is_released = true;
+        self.news.notify_waiters();
+    }
+
+    /// Whether a task must stop because of [`Self::release`].
+    pub fn is_released(&self, lease: &Lease) -> bool {
+        let known = lock(&self.known);
+        let is_leased = |path| known.wanted.as_ref().is_some_and(|wanted| wanted.contains(path));
+        known.is_released && lease.files.iter().any(is_leased)
     }
 
     /// Containers that have the copy end when nobody answers, whatever becomes of this process.

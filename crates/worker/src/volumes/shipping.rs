@@ -9,6 +9,7 @@
 
 mod asking;
 mod bases;
+mod final_round;
 mod moving;
 mod round;
 mod standing;
@@ -245,7 +246,7 @@ impl Shipper {
     }
 
     /// One round, and what follows from it for the copies. Without `is_complete` it fills one that has yet to join its
-    /// partners. `is_last`: the tasks have ended for a move.
+    /// partners. `is_last`: the tasks have ended, for a move or a planned stop.
     async fn ship(
         &self,
         group: &[Arc<Shipment>],

@@ -1,4 +1,5 @@
 //! Tasks that end by themselves when nobody answers this node: by their service's wish, or by the lease of their data.
+//! The latter also end when the worker releases its leases for a planned stop.
 
 use std::time::Duration;
 
@@ -6,6 +7,7 @@ use cluster_model::volume::copies::{LEASE_KILL_MS, LEASE_STOP_MS};
 use cluster_runtime::Lease;
 
 use super::Supervisor;
+use crate::task::machine::Container;
 
 /// A machine that slept is noticed within this: its clock for waiting slept too.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
@@ -25,6 +27,10 @@ impl Supervisor {
         self.shared.volumes.leases.of_task(self.assignment.as_ref()?)
     }
 
+    fn is_lease_released(&self) -> bool {
+        self.lease().is_some_and(|lease| self.shared.volumes.leases.is_released(&lease))
+    }
+
     /// Ends a running container that nobody has answered for too long. Notes why its shim has killed one.
     pub(super) async fn heed_silence(&mut self) {
         if let Some(why) = self.silence() {
@@ -38,6 +44,13 @@ impl Supervisor {
         if self.runs_on() && self.is_cut_off() {
             let seconds = seconds(self.stop_after_ms());
             return Some(format!("stopped by itself: no manager heard this node for {seconds} s"));
+        }
+        // A container that has not started may hold its volumes already.
+        let is_created = self.facts.container == Container::Created && !self.facts.doomed;
+        if (self.runs_on() || is_created) && self.is_lease_released() {
+            let why =
+                "stopped with its worker, so that the second copy of its volume gets all changes";
+            return Some(why.to_owned());
         }
         let (lease, leases) = (self.lease()?, &self.shared.volumes.leases);
         let is_unexplained = !self.facts.settled && !self.facts.doomed;
@@ -65,6 +78,7 @@ impl Supervisor {
         session.synced
             && (self.stop_after_ms() == 0 || (session.present && in_touch))
             && self.lease().is_none_or(lasts)
+            && !self.is_lease_released()
     }
 
     /// Resolves when nobody has answered for as long as the task allows; never for most tasks.
@@ -73,7 +87,11 @@ impl Supervisor {
         let after_ms = Some(self.stop_after_ms()).filter(|after_ms| *after_ms > 0);
         let left_ms = move || {
             let by_wish = after_ms.map(|ms| ms.saturating_sub(shared.contact.silence_ms()));
-            let silence_ms = lease.as_ref().map(|lease| shared.volumes.leases.silence_ms(lease));
+            let leases = &shared.volumes.leases;
+            if lease.as_ref().is_some_and(|lease| leases.is_released(lease)) {
+                return Some(0);
+            }
+            let silence_ms = lease.as_ref().map(|lease| leases.silence_ms(lease));
             by_wish.into_iter().chain(silence_ms.map(|ms| LEASE_STOP_MS.saturating_sub(ms))).min()
         };
         async move {

@@ -45,6 +45,18 @@ fn it_is_armed_by_a_recent_answer_and_lifted_by_the_managers() {
 }
 
 #[test]
+fn a_release_affects_only_leased_copies_and_renewals_go_on() {
+    let (_folder, leases) = fresh();
+    let (leased, unleased) = (lease(&leases, 1), lease(&leases, 2));
+    leases.follow(&work(&[(1, true), (2, false)]));
+    assert!(!leases.is_released(&leased));
+    leases.release();
+    assert!(leases.is_released(&leased) && !leases.is_released(&unleased));
+    leases.renew_all(Moment::now());
+    assert!(leases.is_armed(&named(1)));
+}
+
+#[test]
 fn a_restarted_worker_goes_on_from_the_files() {
     let (folder, leases) = fresh();
     let lease = lease(&leases, 1);

@@ -54,7 +54,7 @@ impl Shipper {
         let mut before = Duration::MAX;
         for _ in 0..ROUNDS_MAX {
             let begun = Instant::now();
-            again(|| self.carry_more(&peer, &parcel)).await?;
+            with_retries(|| self.carry_more(&peer, &parcel)).await?;
             if begun.elapsed() < SHORT || begun.elapsed() >= before {
                 break;
             }
@@ -90,7 +90,7 @@ impl Shipper {
         }
         let parcels = std::slice::from_ref(parcel);
         let purpose = |round| Purpose { moves: true, urgent: true, round };
-        again(|| self.round(peer, parcels, purpose(round.take()))).await.map(drop)
+        with_retries(|| self.round(peer, parcels, purpose(round.take()))).await.map(drop)
     }
 
     fn shipment_of(&self, parcel: &Parcel) -> Option<Arc<Shipment>> {
@@ -106,12 +106,14 @@ impl Shipper {
     }
 }
 
-/// A snapshot may go while it is sent, which need not end the move.
-async fn again<T, F: Future<Output = io::Result<T>>>(mut work: impl FnMut() -> F) -> io::Result<T> {
+/// Retries a round, because a snapshot may be deleted while it is sent.
+pub(super) async fn with_retries<T, F: Future<Output = io::Result<T>>>(
+    mut work: impl FnMut() -> F,
+) -> io::Result<T> {
     for _ in 1..TRIES {
         match work().await {
             Ok(done) => return Ok(done),
-            Err(error) => tracing::debug!(%error, "a round of a move is tried again"),
+            Err(error) => tracing::debug!(%error, "retrying a round"),
         }
         sleep(RETRY).await;
     }

@@ -25,6 +25,8 @@ pub struct Standing {
     rounds: Failures,
     questions: Failures,
     is_lost: bool,
+    /// The final round failed, so the copy is late however recent it is.
+    is_outdated: bool,
     /// Nothing was written since, so the copy gets no older.
     read_only_since: Option<Instant>,
 }
@@ -57,6 +59,7 @@ impl Standing {
             rounds: Failures::default(),
             questions: Failures::default(),
             is_lost: false,
+            is_outdated: false,
             read_only_since: None,
         }
     }
@@ -76,6 +79,10 @@ impl Standing {
         self.rounds.add(error);
         self.is_lost = is_lost;
         self.is_unknown &= self.rounds.told().is_none();
+    }
+
+    pub fn mark_outdated(&mut self) {
+        self.is_outdated = true;
     }
 
     pub fn note_disk(&mut self, is_read_only: bool) {
@@ -121,6 +128,9 @@ impl Standing {
 
     /// It may lack more than `max-loss`. None: that is not known yet.
     pub fn is_late(&self) -> Option<bool> {
+        if self.is_outdated {
+            return Some(true);
+        }
         (!self.is_unknown).then(|| self.age_ms().is_none_or(|age_ms| age_ms > self.max_loss_ms))
     }
 

@@ -37,6 +37,8 @@ pub(super) enum Step {
     Move,
     /// A second copy becomes current, and takes over when the home loses power.
     Takeover,
+    /// The home of a volume with a second copy shuts down under writes.
+    Shutdown,
     /// The home of a volume reboots under writes.
     Reboot,
     /// A worker with a replica loses power.
@@ -87,6 +89,7 @@ impl Step {
             Self::StateBackup => ("state-backup", backup::directory),
             Self::Move => ("move", volumes::moved),
             Self::Takeover => ("takeover", volumes::takeover),
+            Self::Shutdown => ("shutdown", volumes::shutdown),
             Self::Reboot => ("reboot", volumes::reboot),
             Self::Worker => ("worker", power::worker),
             Self::Leader => ("leader", power::leader),

@@ -43,11 +43,7 @@ pub(super) fn takeover(drill: &Drill<'_>) -> Result<()> {
         report(begin, &format!("the second copy is current, and {home} loses power"));
         cut = Instant::now();
         drill.lab.power_off(&home)?;
-        let successor = drill.retry("the takeover", || {
-            let node = drill.task_field(NAME, "node")?;
-            ensure!(node != home, "the volume is {}", ledger.part()?);
-            Ok(node)
-        })?;
+        let successor = wait_for_takeover(drill, &ledger, &home)?;
         report(cut, &format!("{successor} has taken over"));
         Ok(())
     })?;
@@ -56,6 +52,33 @@ pub(super) fn takeover(drill: &Drill<'_>) -> Result<()> {
     drill.power_on(&home)?;
     report(cut, &format!("{home} is back; the writes of the last {} s were lost", loss.as_secs()));
     Ok(())
+}
+
+/// The second copy takes over while the home is switched off.
+pub(super) fn shutdown(drill: &Drill<'_>) -> Result<()> {
+    let ledger = Ledger::create(drill, ",size=128M,copies=2")?;
+    let (begin, home) = (Instant::now(), ledger.home()?);
+    ledger.loses_nothing_during(|| {
+        drill.retry("a current second copy", || {
+            let copy = ledger.part()?["second_copy"].take();
+            ensure!(copy["state"] == "current", "the copy is {copy}");
+            Ok(())
+        })?;
+        drill.lab.shut_down(&home)?;
+        wait_for_takeover(drill, &ledger, &home).map(drop)
+    })?;
+    report(begin, &format!("{home} has shut down, and its second copy took over with all writes"));
+    drill.lab.power_off(&home)?;
+    drill.power_on(&home)
+}
+
+/// Returns the new home.
+fn wait_for_takeover(drill: &Drill<'_>, ledger: &Ledger<'_>, home: &str) -> Result<String> {
+    drill.retry("the takeover", || {
+        let node = drill.task_field(NAME, "node")?;
+        ensure!(node != home, "the volume is {}", ledger.part()?);
+        Ok(node)
+    })
 }
 
 /// The volume has a single copy, so its task waits for the home.

@@ -53,6 +53,31 @@ async fn a_copy_follows_its_part_and_an_idle_one_costs_only_questions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_final_round_waits_for_the_container_and_has_its_last_write() {
+    let Pair { a, b, root: _root, .. } = current().await;
+    a.give(1, &[1], 1);
+    let container = async {
+        sleep(Duration::from_secs(61)).await;
+        a.write(1, 1, "written during the grace period");
+        a.volumes.holds.give_back(TaskId(1));
+    };
+    tokio::join!(a.copies.ship_final_rounds(), container);
+    assert_eq!(b.held(1, 2).as_deref(), Some("written during the grace period"));
+    assert_eq!(a.volumes.report(), None, "the copy stays current");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_misses_the_final_round_is_reported_as_late() {
+    let Pair { a, b, root: _root, .. } = current().await;
+    b.stop();
+    a.write(1, 1, "acknowledged");
+    let begun = Instant::now();
+    a.copies.ship_final_rounds().await;
+    assert!(begun.elapsed() < Duration::from_secs(20), "its age alone would have made it late");
+    assert_eq!(a.shipped(12).map(|found| found.state()), Some(State::Late));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_takeover_ends_the_answers_and_waits_for_the_lease() {
     let Pair { a, b, hold, root: _root, .. } = current().await;
     sleep(LEASE * 2).await;
