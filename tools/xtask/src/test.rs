@@ -198,6 +198,7 @@ fn run_suite(
             report.without_root.push((*name).to_owned());
             continue;
         }
+        let _running = cleanup::postpone();
         let mut command = Command::new("timeout");
         command.args(["--foreground", "--kill-after=1m", COMMAND_TIMEOUT]);
         let run = || cargo::run(command.arg(&xtask).args(arguments.split(' ')));

@@ -79,20 +79,34 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     tracing::info!(version = %build_info(), data_dir = %data.root().display(), "worker starting");
     let scope = Scope::root("worker");
     systemd::status("starting");
+    let (mut starting, mut early_signal) = (Box::pin(begin(&args, data.clone(), &scope)), None);
     let (worker, copies, newcomer) = tokio::select! {
-        begun = begin(&args, data.clone(), &scope) => begun?,
+        begun = &mut starting => begun?,
         signal = signals.recv() => {
-            tracing::info!(%signal, "stopping before the start was complete");
-            systemd::stopping("stopping");
-            return Ok(());
+            let has_leases = fs::read_dir(data.leases()).is_ok_and(|mut it| it.next().is_some());
+            if signal == Signal::Terminate || !has_leases {
+                tracing::info!(%signal, "stopping before the start was complete");
+                systemd::stopping("stopping");
+                return Ok(());
+            }
+            // Only a started worker can ship the final rounds.
+            early_signal = Some(signal);
+            starting.as_mut().await?
         }
     };
+    drop(starting);
     scope.spawn("status", OnError::Log, report_status(worker.session.clone(), newcomer));
     scope.spawn("watchdog", OnError::Log, watchdog(worker.pulse.clone()));
+    let stop_signal = async {
+        match early_signal {
+            Some(signal) => signal,
+            None => signals.recv().await,
+        }
+    };
     let outcome = tokio::select! {
-        signal = signals.recv() => {
+        signal = stop_signal => {
             if signal == Signal::Interrupt {
-                prepare_planned_stop(&copies, &mut signals).await;
+                prepare_planned_stop(&copies, &mut signals, &scope).await;
             }
             tracing::info!(%signal, "worker stopping; containers run on");
             systemd::stopping("stopping; containers run on");
@@ -119,11 +133,16 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
 }
 
 /// SIGTERM announces a restart, and SIGINT a stop that outlasts the leases of volumes. A second signal ends the wait.
-async fn prepare_planned_stop(copies: &Copies, signals: &mut Signals) {
+async fn prepare_planned_stop(copies: &Copies, signals: &mut Signals, scope: &Scope) {
     systemd::stopping("sending the last changes to second copies");
+    let abort = async {
+        tokio::select! {
+            _ = signals.recv() => {}
+            _ = scope.failed() => {}
+        }
+    };
     tokio::select! {
-        () = copies.ship_final_rounds() => {}
-        _ = signals.recv() => {}
+        () = copies.ship_final_rounds(abort) => {}
         never = extend_stop_timeout() => match never {},
     }
 }

@@ -335,6 +335,8 @@ impl Supervisor {
             () = alone => {
                 let owner = self.assignment.as_ref().and_then(|task| task.spec.container.options.network_owner());
                 let owner = owner.unwrap_or("another service");
+                // A planned stop of the worker costs the task no attempt.
+                self.record.cut_off |= shared.volumes.leases.is_worker_stopping();
                 self.doom(format!("the container of {owner} has ended, whose network it used")).await;
                 true
             }

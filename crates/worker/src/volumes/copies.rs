@@ -38,8 +38,8 @@ impl Copies {
     }
 
     /// Prepares a planned stop of the worker, after which second copies may take over. [`Self::run`] must go on meanwhile.
-    pub async fn ship_final_rounds(&self) {
-        self.shipper.ship_final_rounds().await;
+    pub async fn ship_final_rounds(&self, abort: impl Future<Output = ()>) {
+        self.shipper.ship_final_rounds(abort).await;
     }
 
     /// A connection of another worker.

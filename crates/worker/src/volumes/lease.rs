@@ -107,6 +107,14 @@ impl Leases {
         self.news.notify_waiters();
     }
 
+    pub fn is_worker_stopping(&self) -> bool {
+        lock(&self.known).is_released
+    }
+
+    pub fn armed_count(&self) -> usize {
+        lock(&self.known).armed.len()
+    }
+
     /// Whether a task must stop because of [`Self::release`].
     pub fn is_released(&self, lease: &Lease) -> bool {
         let known = lock(&self.known);

@@ -54,6 +54,8 @@ pub(super) struct Shipper {
     dialer: Arc<dyn Dialer>,
     /// By ticket.
     shipments: Mutex<BTreeMap<u64, Arc<Shipment>>>,
+    /// The copies that received a [`final_round`]. None until those rounds are over.
+    final_tickets: Mutex<Option<BTreeSet<u64>>>,
     bases: Bases,
     places: Semaphore,
     places_for_whole: Semaphore,
@@ -104,6 +106,7 @@ impl Shipper {
             differences,
             dialer,
             shipments: Mutex::default(),
+            final_tickets: Mutex::default(),
             bases: Bases::default(),
             places: Semaphore::new(ROUNDS_MAX),
             places_for_whole: Semaphore::new(ROUNDS_MAX - 1),
@@ -198,6 +201,9 @@ impl Shipper {
     }
 
     fn publish(&self, shipment: &Shipment) {
+        if self.missed_final_round(shipment) {
+            lock(&shipment.standing).mark_outdated();
+        }
         let is_enforced =
             !lock(&shipment.item).leased || self.volumes.leases.is_armed(&shipment.from);
         let found = lock(&shipment.standing).report(shipment.ticket, is_enforced);

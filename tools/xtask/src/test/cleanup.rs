@@ -31,14 +31,24 @@ pub fn on_interrupt() -> Result<()> {
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     thread::spawn(move || {
-        runtime.block_on(async {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
+        let mut wait_for_signal = || {
+            runtime.block_on(async {
+                tokio::select! {
+                    _ = interrupt.recv() => {}
+                    _ = terminate.recv() => {}
+                }
+            });
+        };
+        wait_for_signal();
+        thread::spawn(|| {
+            let _stopped = RUNNING.write();
+            remove_abandoned_labs();
+            exit(INTERRUPTED);
         });
-        let _stopped = RUNNING.write();
-        remove_abandoned_labs();
+        eprintln!(
+            "\ninterrupted; cleaning up after the running tests. Interrupt again to skip that."
+        );
+        wait_for_signal();
         exit(INTERRUPTED);
     });
     Ok(())

@@ -31,6 +31,12 @@ impl Supervisor {
         self.lease().is_some_and(|lease| self.shared.volumes.leases.is_released(&lease))
     }
 
+    fn holds_data_before_start(&self) -> bool {
+        matches!(self.facts.container, Container::Absent | Container::Created)
+            && !self.facts.doomed
+            && self.shared.volumes.holds.containers().iter().any(|(task, _)| *task == self.task)
+    }
+
     /// Ends a running container that nobody has answered for too long. Notes why its shim has killed one.
     pub(super) async fn heed_silence(&mut self) {
         if let Some(why) = self.silence() {
@@ -45,9 +51,7 @@ impl Supervisor {
             let seconds = seconds(self.stop_after_ms());
             return Some(format!("stopped by itself: no manager heard this node for {seconds} s"));
         }
-        // A container that has not started may hold its volumes already.
-        let is_created = self.facts.container == Container::Created && !self.facts.doomed;
-        if (self.runs_on() || is_created) && self.is_lease_released() {
+        if self.is_lease_released() && (self.runs_on() || self.holds_data_before_start()) {
             let why =
                 "stopped with its worker, so that the second copy of its volume gets all changes";
             return Some(why.to_owned());

@@ -1,5 +1,7 @@
 //! When and what, with plain folders and a clock that jumps.
 
+use std::future::pending;
+
 use cluster_model::volume::copies::LEASE_OVER_MS;
 
 use super::*;
@@ -61,7 +63,7 @@ async fn the_final_round_waits_for_the_container_and_has_its_last_write() {
         a.write(1, 1, "written during the grace period");
         a.volumes.holds.give_back(TaskId(1));
     };
-    tokio::join!(a.copies.ship_final_rounds(), container);
+    tokio::join!(a.copies.ship_final_rounds(pending()), container);
     assert_eq!(b.held(1, 2).as_deref(), Some("written during the grace period"));
     assert_eq!(a.volumes.report(), None, "the copy stays current");
 }
@@ -72,9 +74,33 @@ async fn a_copy_that_misses_the_final_round_is_reported_as_late() {
     b.stop();
     a.write(1, 1, "acknowledged");
     let begun = Instant::now();
-    a.copies.ship_final_rounds().await;
+    a.copies.ship_final_rounds(pending()).await;
     assert!(begun.elapsed() < Duration::from_secs(20), "its age alone would have made it late");
     assert_eq!(a.shipped(12).map(|found| found.state()), Some(State::Late));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_aborted_final_round_leaves_the_copy_late() {
+    let Pair { a, b: _b, root: _root, .. } = current().await;
+    a.give(1, &[1], 1);
+    a.copies.ship_final_rounds(sleep(Duration::from_secs(5))).await;
+    assert_eq!(a.shipped(12).map(|found| found.state()), Some(State::Late));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_worker_waits_for_its_list_of_copies_before_the_final_round() {
+    let Pair { a, b, ship, root: _root, .. } = current().await;
+    let a = a.restart();
+    a.write(1, 1, "acknowledged");
+    let manager = async {
+        sleep(Duration::from_secs(3)).await;
+        a.ship(&[ship]);
+    };
+    let stop = async {
+        a.copies.ship_final_rounds(pending()).await;
+        b.held(1, 2)
+    };
+    assert_eq!(tokio::join!(stop, manager).0.as_deref(), Some("acknowledged"));
 }
 
 #[tokio::test(start_paused = true)]
