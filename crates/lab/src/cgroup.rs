@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::process::{Identity, Process, unless_gone, wait_for};
 
+/// The parent of all labs. It is never removed, because another lab may be creating its cgroups in it at any moment.
 const TOP: &str = "clusterlab";
 const MOUNTS: &str = "/proc/self/mountinfo";
 const FREEZE_WITHIN: Duration = Duration::from_secs(10);
@@ -154,8 +155,6 @@ impl Hierarchy {
                 Err(source) => Some(Err(Error::file("removing", &folder, source))),
             });
             removed.unwrap_or_else(|| Err(self.timed_out("its removal", &folder)))?;
-            // Shared with other labs, and only removable when it is the last one's.
-            let _ = fs::remove_dir(mount.join(TOP));
         }
         Ok(())
     }
