@@ -78,6 +78,8 @@ mutants! {
     AnswerAfterOrder = "answer-after-order";
     /// A worker removes a copy once it is sent, before the log says that the part is elsewhere.
     ImageRemovedEarly = "image-removed-early";
+    /// A drain gives up a second copy before its replacement is filled.
+    CopyDroppedEarly = "copy-dropped-early";
 }
 
 #[cfg(debug_assertions)]

@@ -11,8 +11,8 @@ use crate::spec::{ContainerOptions, TaskSpec};
 /// What workers of this release understand. A release whose specs can say something new raises it, and
 /// tells in [`TaskSpec::needs`] which specs do. 0: 0.1.0; 1: options of containers; 2: no network
 /// or the node's, ports of UDP, secrets and configs; 3: parts of volumes; 4: routes; 5: btrfs, second copies and backups;
-/// 6: monitoring; 7: Docker sockets.
-pub const UNDERSTANDS: u32 = KNOWS_DOCKER;
+/// 6: monitoring; 7: Docker sockets; 8: replacements of second copies.
+pub const UNDERSTANDS: u32 = KNOWS_REPLACEMENTS;
 
 /// From this one on workers say whether they have a router, and how they encrypt.
 const TELLS_OF_NETWORKS: u32 = 2;
@@ -26,6 +26,9 @@ pub const KNOWS_COPIES: u32 = 5;
 pub const KNOWS_MONITORING: u32 = 6;
 /// From this one on workers give tasks Docker sockets, and list their processes.
 pub const KNOWS_DOCKER: u32 = 7;
+/// From this one on a home can fill a replacement beside the second copy. Older workers would let the replacement's node
+/// renew their lease during a takeover.
+pub const KNOWS_REPLACEMENTS: u32 = 8;
 
 const LABEL: &str = "cluster.understands";
 /// Where the worker has a router for its tasks: the largest packet that its machine sends to others.

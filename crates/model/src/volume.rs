@@ -114,6 +114,10 @@ pub struct Part {
     pub form: Option<Form>,
     #[serde(default, skip_serializing_if = "unset")]
     pub second: Option<SecondCopy>,
+    /// The copy that will replace `second` on another node. Until it is current, `second` is kept current too. It never
+    /// takes over, and its node does not renew the lease.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub replacement: Option<SecondCopy>,
     /// As its home reports them, the oldest first.
     #[serde(default, skip_serializing_if = "unset")]
     pub snapshots: Vec<Snapshot>,
@@ -198,6 +202,7 @@ impl Part {
             trouble: None,
             form: None,
             second: None,
+            replacement: None,
             snapshots: Vec::new(),
             asides: Vec::new(),
             backups: Backups::default(),
@@ -223,6 +228,7 @@ impl Part {
         let second = self.second.clone().map(SecondCopy::recovered);
         Self {
             second,
+            replacement: None,
             backups: Backups { run: None, ..self.backups.clone() },
             restore: self.restore.clone().filter(|restore| restore.is_needed),
             // Its first task may have run since.

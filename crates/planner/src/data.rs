@@ -18,6 +18,7 @@ use cluster_model::{Command, Node, NodeId, NodeState, State, apply};
 
 use crate::now::Now;
 use crate::storm::Storms;
+pub(crate) use copies::drain_waits;
 pub use copies::why_none as why_no_second_copy;
 use group::Groups;
 pub use restores::node_for as node_for_restore;

@@ -224,6 +224,10 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
         let to = view.node(transfer.to).map_or("another node", |to| &to.name);
         format!("the last of {name}/{part} is on its way to {to}")
     }));
+    let policy = view.node(node).map(|node| node.spec.drain).unwrap_or_default();
+    if !policy.force && policy.deadline_at_ms.is_none_or(|at_ms| now_ms < at_ms) {
+        lines.extend(crate::data::drain_waits(view, node));
+    }
     lines
 }
 

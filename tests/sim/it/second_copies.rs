@@ -58,4 +58,5 @@ bugs! {
     finds_an_answer_before_the_sync: AnswerBeforeSync, Move, "durable and whole";
     finds_an_answer_after_the_order: AnswerAfterOrder, HomeLosesManagers, "one container of a slot";
     finds_an_image_that_is_removed_early: ImageRemovedEarly, Move, "data ends only";
+    finds_a_copy_that_is_dropped_early: CopyDroppedEarly, Drain, "no planned operation";
 }

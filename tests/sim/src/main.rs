@@ -11,13 +11,14 @@ use cluster_sim::faults::KINDS;
 use cluster_sim::sim::{self, Drill, Options, Ordeal, Report};
 
 /// Only runs with `--data` can find these.
-const OF_SECOND_COPIES: [Mutant; 6] = [
+const OF_SECOND_COPIES: [Mutant; 7] = [
     Mutant::LateCopyTakesOver,
     Mutant::TakeoverTooEarly,
     Mutant::OldEpochAccepted,
     Mutant::AnswerBeforeSync,
     Mutant::AnswerAfterOrder,
     Mutant::ImageRemovedEarly,
+    Mutant::CopyDroppedEarly,
 ];
 
 /// Simulates whole clusters under faults; the same seed gives the same run.

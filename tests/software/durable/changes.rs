@@ -2,12 +2,40 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_lab::{Direction, Link};
 use cluster_tests::data::{Kind, longest_stop};
 
 use super::site::{Site, assert_one_gap, text};
 
 /// MariaDB's own stop and start on a busy machine are part of it.
 const STOP_MAX: Duration = Duration::from_secs(20);
+
+#[test]
+fn a_drained_copy_protects_the_volume_until_its_replacement_is_current() {
+    let site = Site::up("data-replace", 3, &["redis"]);
+    let keys = site.database(Kind::Redis, "keys", 6379, ",size=200M,copies=2,max-loss=6s");
+    let ballast = site.ballast(&keys, 30);
+    let (home, old) = site.protected("keys");
+    let mut nodes = ["worker-1", "worker-2", "worker-3"].into_iter();
+    let new = nodes.find(|node| *node != home && *node != old).expect("a third node");
+    let shape = |link| site.lab().shape_one_way(new, Direction::In, Some(&home), link);
+    shape(Link { rate_kbit: 1_000, ..Link::default() }).expect("a slow link");
+
+    site.run(&format!("node drain --detach {old}"));
+    let waits = site.json(&format!("node inspect {old}"))["drain_waits"].to_string();
+    assert!(waits.contains(&format!("keys/1 is being filled on {new}")), "{waits}");
+    let writer = site.write(&keys);
+    site.copied("keys");
+    assert_eq!(site.protected("keys").1, old);
+
+    shape(Link::default()).expect("a fast link");
+    site.run(&format!("node drain {old}"));
+    assert_eq!(site.protected("keys").1, new);
+    site.cluster.stop_agent_with("-USR1", &home, "cluster-worker");
+    site.lab().kill(&home).expect("power-off");
+    site.has_every_row(&writer);
+    assert_eq!((text(&site.part("keys")["node"]), site.ballast_sum(&keys)), (new.into(), ballast));
+}
 
 #[test]
 fn drains_and_moves_under_load_lose_no_row() {

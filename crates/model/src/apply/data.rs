@@ -99,6 +99,9 @@ impl Step<'_> {
             PartChange::PlaceSecond { node, leased, ticket } => {
                 self.place_second(at, *node, *leased, *ticket, at_ms)?;
             }
+            PartChange::PlaceReplacement { node, ticket } => {
+                self.place_replacement(at, *node, *ticket, at_ms)?;
+            }
             PartChange::DropSecond => self.drop_second(at, at_ms)?,
             PartChange::Shipped { ticket, state, trouble, home_failed } => {
                 self.shipped(at, *ticket, (*state, trouble.as_deref()), *home_failed, at_ms)?;

@@ -216,8 +216,12 @@ impl Step<'_> {
     ) {
         let given_up = self.state.edit_volume(name, |volume| {
             let mut kept = volume.parts.get(&part)?.clone();
-            let before = kept.copies();
+            let (before, epoch) = (kept.copies(), kept.epoch);
             change(volume, &mut kept);
+            if kept.second.is_none() || kept.transfer.is_some() || kept.epoch != epoch {
+                // Moves, restores and takeovers know only one second copy. The planner starts again afterwards.
+                kept.replacement = None;
+            }
             let given_up = &before - &kept.copies();
             volume.parts.insert(part, kept);
             let named = |(node, epoch)| (node, volume.copy(name, part, epoch));

@@ -9,6 +9,7 @@ use super::{Change, Command, ServiceChange};
 use crate::spec::ServiceSpec;
 use crate::task::{Moved, Reason};
 use crate::volume::VolumeSpec;
+use crate::volume::change::{DataChange, PartChange};
 
 /// The set of 0.1.0: what every manager understands.
 pub const OLDEST_COMMANDS: u8 = 1;
@@ -82,6 +83,10 @@ impl Command {
             Command::WriteRoutedService { .. }
             | Command::ChangeIngress(_)
             | Command::ChangeCertificates(_) => OF_ROUTES,
+            Command::ChangeData {
+                change: DataChange::Part { change: PartChange::PlaceReplacement { .. }, .. },
+                ..
+            } => OF_0_4,
             Command::ChangeData { .. } => OF_PROTECTION,
             Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
             Command::By { command, .. } => command.set().max(OF_MONITORING),

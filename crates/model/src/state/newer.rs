@@ -37,8 +37,10 @@ const SIXTH_FORMAT: u8 = 6;
 const SEVENTH_FORMAT: u8 = 7;
 /// Has second copies, snapshots or backups of volumes.
 const EIGHTH_FORMAT: u8 = 8;
-/// Newest format of states, of 0.3.0: has events.
-pub const FORMAT: u8 = 9;
+/// What 0.3.0 reads: has events.
+const NINTH_FORMAT: u8 = 9;
+/// Newest format of states, of 0.4.0: has a second copy that is being replaced.
+pub const FORMAT: u8 = 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NewerTables {
@@ -126,8 +128,11 @@ impl State {
             !task.container.options.is_empty()
                 || !task.host_ports.iter().all(|port| port.is_of_first_release())
         };
-        if self.monitoring.is_some() {
+        let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
+        if parts.any(|part| part.replacement.is_some()) {
             FORMAT
+        } else if self.monitoring.is_some() {
+            NINTH_FORMAT
         } else if self.has_had_protection() {
             EIGHTH_FORMAT
         } else if self.ingress().is_some() {

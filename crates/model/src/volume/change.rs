@@ -64,7 +64,8 @@ pub enum PartChange {
     Convert {
         ticket: u64,
     },
-    /// The second copy is to be there; one elsewhere is given up. On the same node it keeps its data.
+    /// Places the second copy on this node, and gives up one elsewhere. A second copy or replacement that is already on
+    /// the node keeps its data.
     PlaceSecond {
         node: NodeId,
         leased: bool,
@@ -118,6 +119,11 @@ pub enum PartChange {
         ticket: u64,
         error: Option<String>,
         backup: Option<Backup>,
+    },
+    /// Starts to fill a replacement for the second copy on this node. Without a node, it gives up the replacement.
+    PlaceReplacement {
+        node: Option<NodeId>,
+        ticket: u64,
     },
 }
 

@@ -149,6 +149,11 @@ impl SecondCopy {
         self.state != CopyState::Filling
     }
 
+    /// It is whole, or it continues from the data of a former home.
+    pub fn has_complete_data(&self) -> bool {
+        self.is_whole() || !self.continues.is_empty()
+    }
+
     /// The names that it may have on its node, the newest first.
     pub fn epochs(&self) -> impl Iterator<Item = u64> {
         [self.epoch].into_iter().chain(self.continues.iter().rev().copied())
@@ -156,6 +161,11 @@ impl SecondCopy {
 }
 
 impl Part {
+    /// The copies that the home replicates to: the second copy and its replacement.
+    pub fn replicas(&self) -> impl Iterator<Item = &SecondCopy> {
+        self.second.iter().chain(&self.replacement)
+    }
+
     pub fn takeover(&self) -> Option<&Takeover> {
         self.second.as_ref()?.takeover.as_ref()
     }

@@ -16,7 +16,7 @@ impl Part {
         copies.extend((self.epoch > 0).then_some((self.home, self.epoch)));
         copies.extend(self.transfer.iter().map(|transfer| (transfer.to, transfer.epoch)));
         copies.extend(self.restore.iter().filter_map(|it| Some((it.node?, it.epoch))));
-        if let Some(second) = &self.second {
+        for second in self.replicas() {
             copies.extend(second.epochs().map(|epoch| (second.node, epoch)));
         }
         for aside in &self.asides {
@@ -31,7 +31,7 @@ impl Part {
         let coming = self.transfer.iter().map(|transfer| (transfer.to, transfer.epoch));
         images
             .extend(coming.chain(self.restore.iter().filter_map(|it| Some((it.node?, it.epoch)))));
-        images.extend(self.second.iter().map(|second| (second.node, second.epoch)));
+        images.extend(self.replicas().map(|second| (second.node, second.epoch)));
         images.extend(self.asides.iter().filter_map(|it| Some((it.node, *it.epochs.last()?))));
         let is_image = !self.lost && self.form != Some(Form::Folder);
         if is_image && (self.epoch > 0 || images.iter().all(|(node, _)| *node != self.home)) {
@@ -51,7 +51,7 @@ impl Part {
 
     /// Something of it is on the node, or is done there, beside the home's own copy.
     pub(crate) fn involves(&self, node: NodeId) -> bool {
-        self.second.iter().any(|second| second.node == node)
+        self.replicas().any(|second| second.node == node)
             || self.asides.iter().any(|aside| aside.node == node)
             || self.backups.run.iter().any(|run| run.node == node)
             || self.restore.iter().any(|restore| restore.node == Some(node))
@@ -95,7 +95,11 @@ impl Part {
     /// It is gone with all that it had, but for the home's own copy.
     pub(crate) fn forget_node(&mut self, node: NodeId, at_ms: u64) {
         let gone = || Some("its node was removed".to_owned());
-        self.second.take_if(|second| second.node == node);
+        self.replacement.take_if(|replacement| replacement.node == node);
+        if self.second.take_if(|second| second.node == node).is_some() {
+            // It has no lease yet, so it takes over only once the planner has placed it again.
+            self.second = self.replacement.take();
+        }
         self.asides.retain(|aside| aside.node != node);
         if self.backups.run.as_ref().is_some_and(|run| run.node == node) {
             self.backups.end_run(gone(), at_ms);

@@ -112,10 +112,10 @@ impl State {
         let parts = volumes.iter().filter_map(|name| Some(self.volume(name)?.parts.values()));
         parts.flatten().flat_map(|part| {
             let ends = part.transfer.iter().flat_map(|transfer| [transfer.from(part), transfer.to]);
-            let second = part.second.as_ref().map(|second| second.node);
+            let ends = ends.chain(part.replicas().map(|replica| replica.node));
             let run = part.backups.run.as_ref().map(|run| run.node);
             let restore = part.restore.as_ref().and_then(|restore| restore.node);
-            ends.chain([Some(part.home), second, run, restore].into_iter().flatten())
+            ends.chain([Some(part.home), run, restore].into_iter().flatten())
         })
     }
 }

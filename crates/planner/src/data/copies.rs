@@ -1,16 +1,18 @@
-//! Where second copies are. One that is in a bad place stays there until there is a better one.
+//! Placement of second copies. A copy on an unsuitable node stays current until its replacement on another node is.
 
+use cluster_model::mutants::{Mutant, is};
+use cluster_model::understanding::KNOWS_REPLACEMENTS;
 use cluster_model::volume::change::{PartAt, PartChange};
-use cluster_model::volume::copies::SecondCopy;
+use cluster_model::volume::copies::{CopyState, SecondCopy};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Availability, Node, NodeId, State};
 
-use super::group::Group;
+use super::group::{Group, Groups};
 use super::{Plan, find, supports_btrfs};
 use crate::storm::zone;
 
 /// A node that is silent, or does not take the data, is replaced after so long.
-const PATIENCE_MS: u64 = 10 * 60 * 1000;
+const REPLACE_AFTER_MS: u64 = 10 * 60 * 1000;
 
 pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
     let state = plan.state.clone();
@@ -24,18 +26,24 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
     for (at, _) in others.iter().filter(|(_, (_, part))| part.second.is_some()) {
         plan.change(at, PartChange::DropSecond);
     }
-    let wanted = wanted.into_iter().filter(|(_, (_, part))| part.is_btrfs() && part.written);
+    let wanted = wanted.into_iter().filter(|(_, (volume, part))| needs_copy(volume, part));
     let wanted: Vec<_> = wanted.collect();
     let Some((_, (_, first))) = wanted.first() else { return };
-    let seconds = || wanted.iter().filter_map(|(_, (_, part))| part.second.as_ref());
-    let is_bad = |node: NodeId| seconds().any(|it| it.node == node && must_go(plan, group, it));
-    let node = seconds().map(|second| second.node).find(|node| !is_bad(*node));
+    let seconds = wanted.iter().filter_map(|(_, (_, part))| part.second.as_ref());
+    let replacements = wanted.iter().filter_map(|(_, (_, part))| part.replacement.as_ref());
+    let copies: Vec<&SecondCopy> = seconds.chain(replacements).collect();
+    let is_bad = |node: NodeId| copies.iter().any(|it| it.node == node && must_go(plan, group, it));
+    let tried: Vec<NodeId> = copies.iter().map(|copy| copy.node).collect();
+    let node = tried.iter().copied().find(|node| !is_bad(*node));
     let node = node.or_else(|| {
-        let bytes = wanted.iter().map(|(_, (volume, _))| u128::from(volume.spec.size_bytes)).sum();
-        let tried: Vec<NodeId> = seconds().map(|second| second.node).collect();
-        plan.search(|| choose(&state, group, first.home, bytes, &tried)).or(tried.first().copied())
+        plan.search(|| choose(&state, group, first.home, &tried)).or(tried.first().copied())
     });
     let Some(node) = node else { return };
+    // The copies of a group switch together, when the last replacement is current.
+    let is_filled = |it: &SecondCopy| it.node == node && it.state == CopyState::Current;
+    let is_filling = wanted.iter().any(|(_, (_, part))| {
+        copy_to_replace(plan, part, node).is_some() && !part.replacement.iter().any(is_filled)
+    });
     for (at, (_, part)) in &wanted {
         let before = part.second.as_ref();
         // Between two tasks nobody says what the service wants.
@@ -43,35 +51,86 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
             true => before.is_none_or(|second| second.leased),
             false => !group.waits_for_home(&state),
         };
+        let (node, replacement) = match copy_to_replace(plan, part, node) {
+            Some(old) if is_filling => (old.node, Some(node)),
+            _ => (node, None),
+        };
         if before.is_none_or(|second| (second.node, second.leased) != (node, leased)) {
             let ticket = (plan.mint)();
             plan.change(at, PartChange::PlaceSecond { node, leased, ticket });
         }
+        let placed = find(&plan.state, at).and_then(|(_, part)| part.replacement.as_ref());
+        if placed.map(|placed| placed.node) != replacement {
+            let ticket = (plan.mint)();
+            plan.change(at, PartChange::PlaceReplacement { node: replacement, ticket });
+        }
     }
+}
+
+fn needs_copy(volume: &Volume, part: &Part) -> bool {
+    volume.spec.protection.second_copy && part.is_btrfs() && part.written
+}
+
+/// The part's second copy, if it must stay until a new one on `node` is current.
+fn copy_to_replace<'a>(plan: &Plan<'_>, part: &'a Part, node: NodeId) -> Option<&'a SecondCopy> {
+    let home = plan.state.node(part.home)?;
+    if home.description.understands() < KNOWS_REPLACEMENTS || is(Mutant::CopyDroppedEarly) {
+        return None;
+    }
+    let second = part.second.as_ref()?;
+    let is_useful = second.has_complete_data() && !is_silent(plan, plan.state.node(second.node)?);
+    (is_useful && second.node != node).then_some(second)
+}
+
+fn is_silent(plan: &Plan<'_>, node: &Node) -> bool {
+    plan.state.is_down(node.id) && plan.has_lasted(node.state_since_ms, REPLACE_AFTER_MS)
 }
 
 fn must_go(plan: &Plan<'_>, group: &Group, second: &SecondCopy) -> bool {
     let Some(node) = plan.state.node(second.node) else { return true };
-    let is_silent =
-        plan.state.is_down(node.id) && plan.has_lasted(node.state_since_ms, PATIENCE_MS);
     let never_fills = !second.is_whole()
         && second.trouble.is_some()
-        && plan.has_lasted(second.since_ms, PATIENCE_MS);
-    is_silent
+        && plan.has_lasted(second.since_ms, REPLACE_AFTER_MS);
+    is_silent(plan, node)
         || never_fills
         || !second.is_whole() && node.description.lacks_btrfs()
         || node.spec.availability == Availability::Drain
         || !group.admits(&plan.state, node)
 }
 
+/// One line for each second copy on a drained node that is being replaced, or is about to be. A copy that no other node
+/// can take stays, and the drain does not wait for it.
+pub(crate) fn drain_waits(state: &State, node: NodeId) -> Vec<String> {
+    if !state.has_had_protection() {
+        return Vec::new();
+    }
+    let mut lines = Vec::new();
+    for group in Groups::of(state).all() {
+        let parts = group.parts.iter().filter_map(|at| Some((at, find(state, at)?.1)));
+        let parts: Vec<(&PartAt, &Part)> = parts.collect();
+        if parts.iter().any(|(_, part)| !part.is_settled() || state.is_away(part)) {
+            continue;
+        }
+        for (at, part) in parts.iter().filter(|(_, it)| it.second.iter().any(|it| it.node == node))
+        {
+            let replacement = part.replacement.as_ref();
+            let to = replacement.map(|it| it.node);
+            let to = to.or_else(|| choose(state, group, part.home, &[node]));
+            let Some(to) = to.and_then(|to| state.node(to)) else { continue };
+            let trouble = replacement.and_then(|it| it.trouble.as_ref());
+            let trouble = trouble.map(|trouble| format!(": {trouble}")).unwrap_or_default();
+            lines
+                .push(format!("a new second copy of {at} is being filled on {}{trouble}", to.name));
+        }
+    }
+    lines
+}
+
 /// A node that could run the tasks: in another zone if possible, and then the one with the least data.
-fn choose(
-    state: &State,
-    group: &Group,
-    home: NodeId,
-    bytes: u128,
-    tried: &[NodeId],
-) -> Option<NodeId> {
+fn choose(state: &State, group: &Group, home: NodeId, tried: &[NodeId]) -> Option<NodeId> {
+    let parts = group.parts.iter().filter_map(|at| find(state, at));
+    let copied = parts.filter(|(volume, part)| needs_copy(volume, part));
+    let bytes: u128 = copied.map(|(volume, _)| u128::from(volume.spec.size_bytes)).sum();
     let own_zone = state.node(home).map(zone);
     let has_room = |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes);
     let others = state.nodes().filter(|node| node.id != home && !tried.contains(&node.id));

@@ -19,6 +19,7 @@ use crate::worker::WorkerHost;
 const EPOCHS: &str = "epochs only grow";
 const PREFIX: &str = "each start finds a prefix of the part's history";
 const LOSS: &str = "only what is younger than max-loss is missing, and only after a takeover";
+const REDUNDANCY: &str = "no planned operation lowers the number of complete copies";
 /// Writers rest for one of three such periods: parts that do not change are treated otherwise.
 const SHIFT: u64 = 7_000 * MILLI;
 
@@ -82,6 +83,10 @@ impl Ledger {
                     let text =
                         format!("{volume_name}/{name}: {} after {}", part.epoch, before.epoch);
                     return Err(Violation { invariant: EPOCHS, text });
+                }
+                if !history.may_go_back && has_given_up_copy(state, &before, part) {
+                    let text = format!("{volume_name}/{name}: {part:?} after {before:?}");
+                    return Err(Violation { invariant: REDUNDANCY, text });
                 }
                 let happened = match before.takeover().filter(|_| part.home != before.home) {
                     Some(takeover) => {
@@ -192,4 +197,12 @@ pub(super) fn name_of(copy: &Path) -> Option<(Key, u64)> {
     let (volume, _) = copy.parent()?.file_name()?.to_str()?.rsplit_once('-')?;
     let (part, epoch) = copy.file_name()?.to_str()?.rsplit_once('-')?;
     Some(((volume.to_owned(), part.parse().ok()?), epoch.parse().ok()?))
+}
+
+/// Whether an empty second copy has replaced a complete one, although no node has failed.
+fn has_given_up_copy(state: &State, before: &Part, part: &Part) -> bool {
+    let (Some(old), Some(new)) = (&before.second, &part.second) else { return false };
+    let is_up = |node| state.node(node).is_some() && !state.is_down(node);
+    let is_planned = is_up(before.home) && is_up(old.node) && old.takeover.is_none();
+    is_planned && old.has_complete_data() && !new.has_complete_data()
 }

@@ -103,6 +103,14 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     for (part, why) in stays(&volumes, &name) {
         printer.say(&format!("{part} stays on {name}: {why}"));
     }
+    let copies = second_copies(&volumes, &name);
+    if !copies.is_empty() {
+        printer.say(&format!(
+            "the only second copy of {} is still on {name}, and falls behind while that node is off; \
+             it moves once another node can hold it",
+            copies.join(", ")
+        ));
+    }
     let unused = unused(&volumes, &name);
     if !unused.is_empty() {
         let parts = unused.join(", ");
@@ -164,6 +172,15 @@ fn unused(volumes: &[Volume], node: &str) -> Vec<String> {
     let parts = unused.flat_map(|volume| {
         let here = volume.parts.iter().filter(|part| is_here(part, node));
         here.map(|part| format!("{}/{}", volume.name, part.name))
+    });
+    parts.collect()
+}
+
+/// The parts whose second copy is on the node.
+fn second_copies(volumes: &[Volume], node: &str) -> Vec<String> {
+    let has_copy = |part: &&VolumePart| part.second.iter().any(|second| second.node == node);
+    let parts = volumes.iter().flat_map(|volume| {
+        volume.parts.iter().filter(has_copy).map(|part| format!("{}/{}", volume.name, part.name))
     });
     parts.collect()
 }

@@ -48,7 +48,7 @@ pub(super) fn parts(state: &State) -> impl Iterator<Item = Named<'_>> {
 
 pub(super) fn add(state: &State, node: NodeId, work: &mut pb::VolumeWork) {
     for part in parts(state) {
-        if let Some(second) = &part.kept.second {
+        for second in part.kept.replicas() {
             work.ship.extend((part.kept.home == node).then(|| ship(state, part, second)).flatten());
             work.hold.extend((second.node == node).then(|| hold(state, part, second)));
         }
@@ -190,11 +190,12 @@ pub fn wake_protected(old: &State, new: &State, changes: &Changes) -> impl Itera
     let changed = changes.tasks.iter().filter_map(|change| new.task(change.task));
     for (.., part) in changed.flat_map(|task| new.parts_of_task(task)) {
         nodes.extend(part.restore.as_ref().and_then(|restore| restore.node));
-        nodes.extend(part.second.as_ref().map(|second| second.node));
+        nodes.extend(part.replicas().map(|replica| replica.node));
     }
     for part in parts(new).take_while(|_| has_other_credentials || !changes.nodes.is_empty()) {
-        let Part { home, second, backups, restore, .. } = part.kept;
-        nodes.extend(second.iter().filter(|it| changes.nodes.contains(&it.node)).map(|_| *home));
+        let Part { home, backups, restore, .. } = part.kept;
+        let changed = part.kept.replicas().filter(|it| changes.nodes.contains(&it.node));
+        nodes.extend(changed.map(|_| *home));
         let working = backups.run.iter().map(|run| run.node);
         let working = working.chain(restore.as_ref().and_then(|restore| restore.node));
         nodes.extend(working.filter(|_| has_other_credentials));

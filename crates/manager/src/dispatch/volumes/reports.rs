@@ -3,7 +3,7 @@
 
 use cluster_model::volume::backups::Backup;
 use cluster_model::volume::change::{DataChange, PartChange};
-use cluster_model::volume::copies::CopyState;
+use cluster_model::volume::copies::{CopyState, SecondCopy};
 use cluster_model::volume::restoring::Snapshot;
 use cluster_model::{NodeId, State};
 use cluster_pb::dispatcher::v1 as pb;
@@ -24,9 +24,10 @@ pub(super) fn changes(
     let mut changes = Vec::new();
     for part in parts(state).take_while(|_| state.has_had_protection()) {
         let is_home = part.kept.home == node;
-        let of_home = [shipped(part, report, now_ms), snapshots(part, report, now_ms)];
+        let shipped = part.kept.replicas().map(|replica| shipped(replica, report, now_ms));
+        let of_home = shipped.chain([snapshots(part, report, now_ms)]);
         let of_any = [ready(part, node, report), finished(part, node, report)];
-        let news = of_home.into_iter().filter(|_| is_home).chain(of_any).flatten();
+        let news = of_home.filter(|_| is_home).chain(of_any).flatten();
         changes
             .extend(news.map(|it| DataChange::of_part(part.name, part.part, part.kept.epoch, it)));
     }
@@ -37,8 +38,7 @@ fn text(said: &str) -> Option<String> {
     (!said.is_empty()).then(|| said.chars().take(TEXT_MAX).collect())
 }
 
-fn shipped(part: Named<'_>, report: &pb::VolumeReport, now_ms: u64) -> Option<PartChange> {
-    let second = part.kept.second.as_ref()?;
+fn shipped(second: &SecondCopy, report: &pb::VolumeReport, now_ms: u64) -> Option<PartChange> {
     let is_it = |shipped: &&pb::ShippedPart| shipped.ticket == second.ticket;
     let shipped = report.shipped.iter().find(is_it)?;
     let state = match shipped.state() {

@@ -26,6 +26,11 @@ impl Step<'_> {
             return Err(not_now(at, "gets no second copy there now"));
         }
         self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            if let Some(replacement) = part.replacement.take_if(|it| it.node == node) {
+                // The new ticket makes the home confirm that only this node renews its lease from now on.
+                part.give_up_second(at_ms);
+                part.second = Some(replacement);
+            }
             match part.second.as_mut().filter(|second| second.node == node) {
                 Some(second) => {
                     second.leased = leased;
@@ -33,10 +38,33 @@ impl Step<'_> {
                 }
                 None => {
                     part.give_up_second(at_ms);
+                    part.replacement = None;
                     let epoch = volume.next_epoch();
                     part.second = Some(SecondCopy::new(node, epoch, ticket, leased, at_ms));
                 }
             }
+        });
+        Ok(())
+    }
+
+    pub(super) fn place_replacement(
+        &mut self,
+        at: &PartAt,
+        node: Option<NodeId>,
+        ticket: u64,
+        at_ms: u64,
+    ) -> Result<(), Refusal> {
+        let (_, part) = self.part_at(at)?;
+        if let Some(node) = node {
+            self.existing_node(node)?;
+            let is_occupied = part.home == node || part.replicas().any(|it| it.node == node);
+            if is_occupied || part.second.is_none() || !part.is_settled() {
+                return Err(not_now(at, "cannot get a new second copy on that node now"));
+            }
+        }
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            let new = |node| SecondCopy::new(node, volume.next_epoch(), ticket, false, at_ms);
+            part.replacement = node.map(new);
         });
         Ok(())
     }
@@ -59,12 +87,13 @@ impl Step<'_> {
         at_ms: u64,
     ) -> Result<(), Refusal> {
         let (_, part) = self.part_at(at)?;
-        let second = part.second.as_ref().filter(|second| second.ticket == ticket);
+        let second = part.replicas().find(|replica| replica.ticket == ticket);
         let second = second.ok_or_else(|| not_now(at, "has another second copy by now"))?;
         let (before, state) = (second.state, second.state_after(state));
         let node = self.node_name(second.node);
         self.change_part(&at.volume, at.part, at_ms, |_, part| {
-            let Some(second) = &mut part.second else { return };
+            let mut replicas = part.second.iter_mut().chain(&mut part.replacement);
+            let Some(second) = replicas.find(|replica| replica.ticket == ticket) else { return };
             if state != second.state {
                 (second.state, second.since_ms) = (state, at_ms);
             }

@@ -113,7 +113,7 @@ impl Step<'_> {
         }
         let mut parts: BTreeMap<NodeId, u128> = BTreeMap::new();
         let copies = volume.parts.values().flat_map(|part| {
-            [part.home].into_iter().chain(part.second.as_ref().map(|second| second.node))
+            [part.home].into_iter().chain(part.replicas().map(|replica| replica.node))
         });
         copies.for_each(|node| *parts.entry(node).or_default() += 1);
         let is_short = |(home, count): (NodeId, u128)| {

@@ -190,7 +190,85 @@ fn a_drain_sends_the_part_to_its_copy_and_finds_another_place_for_that() {
     world.availability(home, Availability::Drain);
     world.protect(3);
     assert_eq!((world.runs_on(), world.part("data").epoch), (Some(second.node), second.epoch));
-    assert!(![home, second.node].contains(&world.second("data").node));
+    assert_eq!(world.second("data").node, home, "the old home has the only other copy");
+    let new = fill_replacement(&mut world, "data");
+    world.protect(1);
+    assert_eq!(world.second("data").node, new);
+    assert!(![home, second.node].contains(&new));
+}
+
+/// Reports the replacement as current, and returns its node.
+fn fill_replacement(world: &mut World, volume: &str) -> NodeId {
+    let SecondCopy { node, ticket, .. } = world.part(volume).replacement.clone().expect("placed");
+    let state = CopyState::Current;
+    let shipped = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
+    world.change_part(volume, shipped).expect("reported");
+    node
+}
+
+fn drain_waits(world: &World, node: NodeId) -> Vec<String> {
+    cluster_planner::explain::drain(&world.state, node, world.now_ms)
+}
+
+#[test]
+fn a_drained_node_keeps_the_copies_of_a_task_until_all_replacements_are_current() {
+    let mut world = copied_world(3, &["data", "log"]);
+    let old = world.second("data").clone();
+    world.availability(old.node, Availability::Drain);
+    assert_eq!(drain_waits(&world, old.node).len(), 2, "the drain waits before the first plan");
+    world.protect(1);
+    let new = fill_replacement(&mut world, "data");
+    world.protect(60);
+    assert_eq!((world.second("data"), world.state.format()), (&old, 10));
+    assert_eq!((world.state.discards().count(), drain_waits(&world, old.node).len()), (0, 2));
+
+    fill_replacement(&mut world, "log");
+    world.protect(1);
+    for volume in ["data", "log"] {
+        let second = world.second(volume);
+        assert_eq!((second.node, &world.part(volume).replacement), (new, &None));
+        assert!(second.is_whole() && second.leased);
+        assert!(!second.is_surely_leased(), "the home has not confirmed the new lease yet");
+    }
+    assert_eq!(drain_waits(&world, old.node), [""; 0]);
+    assert!(world.state.format() < 10);
+}
+
+#[test]
+fn the_copy_on_a_drained_node_takes_over_while_its_replacement_fills() {
+    let mut world = copied_world(3, &["data"]);
+    let old = world.second("data").node;
+    world.availability(old, Availability::Drain);
+    world.protect(1);
+    lose_home(&mut world);
+    ready(&mut world, "data", false);
+    let mut seconds = 0..2 * LEASE_OVER_S;
+    while world.part("data").home != old {
+        seconds.next().expect("the copy takes over");
+        world.protect(1);
+    }
+    assert_eq!(world.part("data").replacement, None);
+}
+
+#[test]
+fn an_undrain_gives_up_the_replacement() {
+    let mut world = copied_world(3, &["data"]);
+    let old = world.second("data").clone();
+    world.availability(old.node, Availability::Drain);
+    world.protect(1);
+    assert!(world.part("data").replacement.is_some());
+    world.availability(old.node, Availability::Active);
+    world.protect(1);
+    assert_eq!((world.second("data"), &world.part("data").replacement), (&old, &None));
+}
+
+#[test]
+fn a_drain_does_not_wait_for_a_copy_that_no_other_node_can_take() {
+    let mut world = copied_world(2, &["data"]);
+    let old = world.second("data").clone();
+    world.availability(old.node, Availability::Drain);
+    world.protect(1);
+    assert_eq!((world.second("data"), drain_waits(&world, old.node)), (&old, vec![]));
 }
 
 #[test]

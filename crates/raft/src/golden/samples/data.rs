@@ -157,6 +157,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     let others = [
         ("update-protected-volume", Command::UpdateVolume { name: "kept".into(), spec: *spec() }),
         ("data-convert", part(1, PartChange::Convert { ticket: 7 })),
+        ("data-place-replacement", part(1, PartChange::PlaceReplacement { node, ticket: 7 })),
         ("data-drop-second", part(1, PartChange::DropSecond)),
         (
             "data-late",

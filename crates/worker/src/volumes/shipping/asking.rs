@@ -1,4 +1,4 @@
-//! The home's questions to the worker of a second copy. Each answer renews the lease of the part, and each question
+//! The home's questions to the worker of a second copy. Each answer for a leased copy renews the lease, and each question
 //! says how the copy stands. They have a connection of their own, so they wait behind no data.
 
 use std::io;
@@ -30,7 +30,10 @@ impl Shipper {
             let silent = |_| Err(io::Error::other("the other node does not answer"));
             let pause = match answer.unwrap_or_else(silent) {
                 Ok(answer) => {
-                    self.volumes.leases.renew(&shipment.from, sent);
+                    // The node of a replacement does not learn of a takeover, so its answers must not count.
+                    if lock(&shipment.item).leased {
+                        self.volumes.leases.renew(&shipment.from, sent);
+                    }
                     if lock(&shipment.standing).hear(question.round, answer)
                         && let Some(due) = &mut lock(&shipment.schedule).due
                     {
