@@ -20,8 +20,8 @@ shift
 scriptlets() {
     case $1 in
     cluster-manager) units="cluster-manager.service" ;;
-    # The containers' unit after the worker, which would start them again.
-    cluster-worker) units="cluster-worker.service cluster-containers.service" ;;
+    # systemd stops the worker first. In this order, the worker knows that its containers stop too.
+    cluster-worker) units="cluster-containers.service cluster-worker.service" ;;
     *) return 0 ;;
     esac
     cat << EOF
@@ -37,7 +37,7 @@ fi
 
 %preun
 if [ "\$1" = 0 ] && [ -d /run/systemd/system ]; then
-    systemctl disable --now $1.service || :
+    systemctl disable $1.service || :
     systemctl stop $units || :
 fi
 

@@ -8,6 +8,7 @@ mod resources;
 mod run;
 mod setup;
 mod shutdown;
+mod stop_request;
 mod traffic;
 
 use std::collections::BTreeMap;

@@ -97,7 +97,7 @@ fn databases_outlive_their_managers_and_then_their_machine() {
     }
 }
 
-/// systemd sends SIGINT to the worker when the machine shuts down.
+/// A lab has no systemd, so SIGUSR1 announces the shutdown.
 #[test]
 fn a_planned_shutdown_of_the_home_loses_no_row() {
     let site = Site::up("data-reboot", 2, &["postgres"]);
@@ -105,12 +105,21 @@ fn a_planned_shutdown_of_the_home_loses_no_row() {
     let writer = site.write(&db);
     let (home, second) = site.protected("db");
     site.goes_on(&writer);
-    site.cluster.stop_agent_with("-INT", &home, "cluster-worker");
+    site.cluster.stop_agent_with("-USR1", &home, "cluster-worker");
     let was_stopped = !serves(&site, &home);
     site.lab().kill(&home).expect("power-off");
     site.has_every_row(&writer);
     assert!(was_stopped, "PostgreSQL outlived its worker");
     assert_eq!(site.part("db")["node"], second);
+}
+
+#[test]
+fn a_short_stop_of_the_worker_keeps_tasks_with_a_second_copy_running() {
+    let site = Site::up("data-stop", 2, &["postgres"]);
+    let db = site.database(Kind::Postgres, "db", 5432, COPIED);
+    let (home, _) = site.protected(&db.name);
+    site.cluster.stop_agent_with("-INT", &home, "cluster-worker");
+    assert!(serves(&site, &home), "PostgreSQL stopped with its worker");
 }
 
 /// Does `work` while the processes of all workers are listed every 20 ms: never are there servers on two.

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use cluster_daemon::shutdown::{Signal, Signals};
 use cluster_daemon::{
     DataDirLock, Failure, OnError, Scope, build_info, memory, panics, systemd, telemetry,
 };
@@ -21,6 +20,7 @@ use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime};
 use tokio::sync::watch;
 
 use super::shutdown::extend_stop_timeout;
+use super::stop_request::{StopRequest, StopRequests};
 use super::{RunArgs, address, network, resources};
 use crate::contact::SessionState;
 use crate::images::socket::Listening;
@@ -72,43 +72,37 @@ pub(super) fn worker(args: RunArgs) -> anyhow::Result<()> {
 }
 
 async fn serve(args: RunArgs) -> anyhow::Result<()> {
-    let mut signals = Signals::listen()?;
+    let mut signals = StopRequests::listen()?;
     let data = DataDir::new(std::path::absolute(&args.data_dir)?)
         .with_memory(std::path::absolute(&args.run_dir)?);
     let _lock = DataDirLock::acquire(data.root())?;
     tracing::info!(version = %build_info(), data_dir = %data.root().display(), "worker starting");
     let scope = Scope::root("worker");
     systemd::status("starting");
-    let (mut starting, mut early_signal) = (Box::pin(begin(&args, data.clone(), &scope)), None);
+    let (mut starting, mut is_stopping) = (Box::pin(begin(&args, data.clone(), &scope)), false);
     let (worker, copies, newcomer) = tokio::select! {
         begun = &mut starting => begun?,
-        signal = signals.recv() => {
-            let has_leases = fs::read_dir(data.leases()).is_ok_and(|mut it| it.next().is_some());
-            if signal == Signal::Terminate || !has_leases {
-                tracing::info!(%signal, "stopping before the start was complete");
+        request = signals.recv() => {
+            if !request.needs_final_rounds(&data).await {
+                tracing::info!("stopping before the start was complete");
                 systemd::stopping("stopping");
                 return Ok(());
             }
             // Only a started worker can ship the final rounds.
-            early_signal = Some(signal);
+            is_stopping = true;
             starting.as_mut().await?
         }
     };
     drop(starting);
     scope.spawn("status", OnError::Log, report_status(worker.session.clone(), newcomer));
     scope.spawn("watchdog", OnError::Log, watchdog(worker.pulse.clone()));
-    let stop_signal = async {
-        match early_signal {
-            Some(signal) => signal,
-            None => signals.recv().await,
-        }
-    };
+    let stop_signal = async { if is_stopping { StopRequest::Node } else { signals.recv().await } };
     let outcome = tokio::select! {
-        signal = stop_signal => {
-            if signal == Signal::Interrupt {
+        request = stop_signal => {
+            if request.needs_final_rounds(&data).await {
                 prepare_planned_stop(&copies, &mut signals, &scope).await;
             }
-            tracing::info!(%signal, "worker stopping; containers run on");
+            tracing::info!("worker stopping; containers run on");
             systemd::stopping("stopping; containers run on");
             Ok(())
         }
@@ -132,8 +126,8 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     outcome
 }
 
-/// SIGTERM announces a restart, and SIGINT a stop that outlasts the leases of volumes. A second signal ends the wait.
-async fn prepare_planned_stop(copies: &Copies, signals: &mut Signals, scope: &Scope) {
+/// Stops the tasks of leased volumes and sends their last changes. A second signal ends the wait.
+async fn prepare_planned_stop(copies: &Copies, signals: &mut StopRequests, scope: &Scope) {
     systemd::stopping("sending the last changes to second copies");
     let abort = async {
         tokio::select! {

@@ -1,0 +1,108 @@
+//! Why the worker is asked to exit: for a restart, or because its containers stop too.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use cluster_daemon::shutdown::Signals;
+use tokio::process::Command;
+use tokio::signal::unix::{self, SignalKind};
+use tokio::time::timeout;
+
+use crate::node::data_dir::DataDir;
+
+/// It is well below a lease, which a restart must not outlast.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StopRequest {
+    /// Only the worker exits. All tasks keep running, for as long as their leases last.
+    Worker,
+    /// The containers stop too, so second copies need the last changes of leased volumes.
+    Node,
+}
+
+/// Listens from its creation, so that a signal during start-up is not lost.
+pub(super) struct StopRequests {
+    signals: Signals,
+    node_signal: unix::Signal,
+}
+
+impl StopRequests {
+    pub fn listen() -> anyhow::Result<Self> {
+        let node_signal = unix::signal(SignalKind::user_defined1());
+        let node_signal = node_signal.context("listening for SIGUSR1")?;
+        Ok(Self { signals: Signals::listen()?, node_signal })
+    }
+
+    /// Waits for the next signal. SIGUSR1 announces a stop of the node, for init systems other than systemd.
+    pub async fn recv(&mut self) -> StopRequest {
+        tokio::select! {
+            _ = self.signals.recv() => StopRequest::Worker,
+            _ = self.node_signal.recv() => StopRequest::Node,
+        }
+    }
+}
+
+impl StopRequest {
+    /// Whether the tasks of leased volumes must stop and send their last changes. systemd sends the same signal for a
+    /// restart and for a reboot, so its queue of jobs decides.
+    pub async fn needs_final_rounds(self, data: &DataDir) -> bool {
+        let leases = std::fs::read_dir(data.leases());
+        if !leases.is_ok_and(|mut files| files.next().is_some()) {
+            return false;
+        }
+        if self == Self::Node {
+            return true;
+        }
+        if std::env::var_os("NOTIFY_SOCKET").is_none() {
+            return false;
+        }
+        list_jobs().await.map(|jobs| stops_containers(&jobs)).unwrap_or_else(|error| {
+            // A needless restart of a task is better than the loss of its last writes.
+            let error = format!("{error:#}");
+            tracing::warn!(error, "failed to list systemd's jobs; assuming a shutdown");
+            true
+        })
+    }
+}
+
+async fn list_jobs() -> anyhow::Result<String> {
+    let mut command = Command::new("systemctl");
+    command.args(["list-jobs", "--no-legend", "--full"]).stdin(Stdio::null()).kill_on_drop(true);
+    for name in cluster_daemon::systemd::VARIABLES {
+        command.env_remove(name);
+    }
+    let output = timeout(SYSTEMCTL_TIMEOUT, command.output()).await??;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "systemctl failed: {}", error.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Each line has the id, unit, type and state of a job. The containers' job waits until the worker has exited.
+fn stops_containers(jobs: &str) -> bool {
+    jobs.lines().any(|job| {
+        matches!(
+            job.split_whitespace().collect::<Vec<_>>()[..],
+            [_, "cluster-containers.service", "stop" | "restart" | "try-restart", ..]
+                | [_, "shutdown.target", "start", ..]
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_queued_stop_of_the_containers_or_the_machine_counts() {
+        let worker = "41 cluster-worker.service stop running\n";
+        let with = |job: &str| stops_containers(&format!("{worker}{job}\n"));
+        assert!(with("40 cluster-containers.service stop    waiting"));
+        assert!(with("40 cluster-containers.service restart waiting"));
+        assert!(with("12 shutdown.target start waiting"));
+        assert!(!with("40 cluster-containers.service start waiting"));
+        assert!(!with("42 nftables.service stop running"));
+        assert!(!stops_containers(""));
+    }
+}
