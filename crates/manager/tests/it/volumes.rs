@@ -88,6 +88,33 @@ async fn data_moves_while_its_task_goes_on() {
     assert_eq!(home.heard.volume_work.discard, [copy]);
 }
 
+#[tokio::test]
+async fn the_volumes_of_a_task_move_and_stay_together() {
+    let cluster = Cluster::new().await;
+    let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
+    let mut home = one.ready(&cluster.managers[0]).await;
+    let mut wanted = with_volume();
+    let mounts = &mut wanted.task.as_mut().unwrap().container.as_mut().unwrap().mounts;
+    mounts.push(types::Mount { source: "log".into(), target: "/log".into(), ..mounts[0].clone() });
+    let request = control::CreateServiceRequest { spec: Some(wanted), ..Default::default() };
+    cluster.control(0).create_service(request).await.unwrap();
+    home.run(1).await;
+    let _other = two.ready(&cluster.managers[0]).await;
+    eventually("a ready node", async || {
+        (cluster.node(0, "worker-2").await.state == "ready").then_some(())
+    })
+    .await;
+    let request = |volume: &str, node: &str| control::MoveVolumeRequest {
+        volume: volume.into(),
+        node: node.into(),
+        ..Default::default()
+    };
+    cluster.control(0).move_volume(request("data", "worker-2")).await.unwrap();
+    home.until("both moves", |known| known.volume_work.send.len() == 2).await;
+    cluster.control(0).move_volume(request("log", "")).await.unwrap();
+    home.until("the end of both", |known| known.volume_work.send.is_empty()).await;
+}
+
 /// It would stop, and wait for a node.
 #[tokio::test]
 async fn no_task_is_stopped_for_a_move_that_it_cannot_follow() {

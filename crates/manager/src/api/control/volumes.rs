@@ -13,6 +13,7 @@ use cluster_model::volume::{Part, PartName, Volume};
 use cluster_model::{Availability, Command, NodeId, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
+use cluster_planner::data::group::Groups;
 use cluster_planner::transfers;
 use cluster_wire::spec::{volume_spec_from_pb, volume_spec_to_pb};
 use cluster_wire::{Code, Failure};
@@ -156,14 +157,48 @@ pub async fn move_volume(
         "" => None,
         text => Some(worker(&state, text)?),
     };
-    let (ticket, at_ms) = (mint(), context.clock.now_ms());
     let shown = format!("{volume}/{}", part_name(&state, part));
+    let stays = |why| Failure::new(Code::NotNow, format!("{shown} stays where it is: {why}"));
+    let at_ms = context.clock.now_ms();
+    let command = |volume, part| Command::MovePart { volume, part, to, ticket: mint(), at_ms };
     if let Some(why) = to.and_then(|to| objection(&state, &volume, part, to)) {
-        return Err(Failure::new(Code::NotNow, format!("{shown} stays where it is: {why}")));
+        return Err(stays(why));
     }
-    context.propose(Command::MovePart { volume, part, to, ticket, at_ms }).await?;
+    let mut commands = vec![command(volume.clone(), part)];
+    // All are checked before any starts, because the task cannot run with only some of its volumes.
+    for other in moves_along(&state, &volume, part, to) {
+        let next = command(other.volume.clone(), other.part);
+        let why =
+            to.and_then(|to| objection(&state, &other.volume, other.part, to)).or_else(|| {
+                let applied = cluster_model::apply(&mut state.clone(), u64::MAX, &next);
+                applied.reply.err().map(|refusal| refusal.to_string())
+            });
+        if let Some(why) = why {
+            return Err(stays(format!("its task also needs {other}: {why}")));
+        }
+        commands.push(next);
+    }
+    for command in commands {
+        context.propose(command).await?;
+    }
     tracing::info!(part = shown, node, "a volume's data moves");
     Ok(pb::MoveVolumeResponse { part: shown })
+}
+
+/// The other parts that the same tasks use on the same node. Without `to`, those whose move is cancelled too.
+fn moves_along(state: &State, volume: &str, part: PartName, to: Option<NodeId>) -> Vec<PartAt> {
+    let find = |volume: &str, part| state.volume(volume)?.parts.get(&part);
+    let groups = Groups::of(state);
+    let (Some(own), Some(group)) = (find(volume, part), groups.with(volume, part)) else {
+        return Vec::new();
+    };
+    let target = |part: &Part| part.transfer.as_ref().map(|transfer| transfer.to);
+    let follows = |other: &Part| match to {
+        Some(to) => other.home == own.home && other.home != to,
+        None => other.home == own.home && target(other).is_some() && target(other) == target(own),
+    };
+    let others = group.parts.iter().filter(|at| (at.volume.as_str(), at.part) != (volume, part));
+    others.filter(|at| find(&at.volume, at.part).is_some_and(follows)).cloned().collect()
 }
 
 pub async fn reset_volume(
