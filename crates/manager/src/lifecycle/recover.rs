@@ -66,8 +66,9 @@ fn recover(cli: &Recover, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
         true => source::from_data(cli)?,
         false => source::from_snapshot(cli)?,
     };
-    let state = source.going_on(cli.machines_are_lost)?;
+    let state = source.recovered_state(cli)?;
     say(&report::before(cli, &source));
+    say(&report::backups(&source.state, &state));
     if cli.machines_are_lost {
         say(&report::volumes(&state));
     }

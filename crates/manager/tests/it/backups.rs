@@ -71,7 +71,9 @@ async fn a_cluster_comes_back_from_its_target_and_its_key_without_its_workers() 
 
     let (went_well, said) = recover(&cluster, &backups, "another");
     assert!(!went_well && said.contains("--key does not open"), "{said}");
-    let (went_well, said) = recover(&cluster, &backups, &key);
+    let copy = folder.path().join("copy");
+    fs::rename(&backups, &copy).unwrap();
+    let (went_well, said) = recover(&cluster, &copy, &key);
     assert!(
         went_well && said.contains("1 services") && said.contains("All workers are removed"),
         "{said}"
@@ -83,6 +85,8 @@ async fn a_cluster_comes_back_from_its_target_and_its_key_without_its_workers() 
         nodes.unwrap().into_inner().nodes.into_iter().map(|node| node.name).collect();
     assert_eq!(names, ["manager-1"]);
     eventually("a task", async || cluster.tasks(0, &service).await.pop()).await;
+    assert_eq!(Path::new(&settings(&cluster).await.settings.unwrap().backup_to), copy);
+    assert!(!backups.exists(), "the recovered cluster wrote to the original target");
 }
 
 #[tokio::test]

@@ -134,6 +134,15 @@ impl State {
         }
     }
 
+    /// For a recovery: the backups that this state knows are at `target` now.
+    pub fn relocate_backups(&mut self, target: &str) -> Result<(), crate::validate::Invalid> {
+        let mut settings = self.data_settings().clone();
+        target.clone_into(&mut settings.backup_to);
+        crate::validate::data_settings(&settings)?;
+        self.edit_data_settings(|stored| *stored = settings);
+        Ok(())
+    }
+
     pub(crate) fn remove_volume(&mut self, name: &str) {
         self.count_volume(name, false);
         self.edit_fourth(|fourth| fourth.volumes.remove(name));

@@ -16,7 +16,7 @@ pub fn before(cli: &Recover, source: &Source) -> String {
     let mut text = String::new();
     let mut line = |label: &str, value: &str| {
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{:<10} {value}", format!("{label}:"));
+        let _ = writeln!(text, "{:<10} {value}", format!("{label}:").trim_start_matches(':'));
     };
     let cluster = state.cluster().map_or("", |cluster| cluster.name.as_str());
     line("cluster", &format!("{cluster} (id {})", source.cluster_id));
@@ -88,10 +88,6 @@ pub fn before(cli: &Recover, source: &Source) -> String {
             "this manager was removed from the cluster: the others may hold a newer state",
         );
     }
-    let own = state.data_settings().backup_to.trim_end_matches('/');
-    if cli.from_backup.as_ref().is_some_and(|target| target.trim_end_matches('/') != own) {
-        line("beware", &format!("the cluster itself looks for its backups at {own}"));
-    }
     for (place, manager) in source.dropped.iter().enumerate() {
         let label = if place == 0 { "dropped" } else { "" };
         line(label, &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address));
@@ -112,6 +108,23 @@ pub fn before(cli: &Recover, source: &Source) -> String {
         ),
     );
     text
+}
+
+/// Where the recovered cluster reads and writes backups.
+pub fn backups(saved: &State, recovered: &State) -> String {
+    let (before, target) = (&saved.data_settings().backup_to, &recovered.data_settings().backup_to);
+    if target.is_empty() {
+        return String::new();
+    }
+    let text = format!(
+        "The cluster will use the backups at {target}; no other cluster may write there.\n"
+    );
+    match before == target {
+        true => text,
+        false => format!(
+            "{text}It no longer uses {before}; `clusterctl cluster update --backup-to` changes that.\n"
+        ),
+    }
 }
 
 /// What becomes of each part in a state whose machines were lost.

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::BufReader;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use cluster_archive::{SavedManager, state_hash};
 use cluster_daemon::date_ms;
 use cluster_identity::{Identity, Role, UnlockKey};
@@ -54,16 +54,33 @@ pub enum Kind {
 impl Source {
     /// The state that the new manager begins with. Machines are lost here and not by an entry of its log: so that
     /// happens once, and before any worker can join.
-    pub fn going_on(&self, machines_are_lost: bool) -> anyhow::Result<State> {
+    pub fn recovered_state(&self, cli: &Recover) -> anyhow::Result<State> {
         let mut state = self.state.clone();
         state.recover_volumes(self.begins.index);
-        if machines_are_lost {
+        if let Some(target) = self.new_backup_target(cli)? {
+            state
+                .relocate_backups(&target)
+                .map_err(|it| anyhow!("--from-backup: {}", it.problem))?;
+        }
+        if cli.machines_are_lost {
             let command =
                 Command::ChangeData { change: DataChange::LoseMachines, at_ms: date_ms() };
             let applied = cluster_model::apply(&mut state, self.begins.index, &command);
             applied.reply.context("cannot give the machines up (--machines-are-lost)")?;
         }
         Ok(state)
+    }
+
+    /// The target of `--from-backup`, if the state names another one. A recovery from a copy must neither read the
+    /// original's backups nor write to them.
+    fn new_backup_target(&self, cli: &Recover) -> anyhow::Result<Option<String>> {
+        let Some(target) = &cli.from_backup else { return Ok(None) };
+        let target = match target.contains(':') {
+            true => target.clone(),
+            false => std::path::absolute(target).context("--from-backup")?.display().to_string(),
+        };
+        let recorded = self.state.data_settings().backup_to.trim_end_matches('/');
+        Ok((target.trim_end_matches('/') != recorded).then_some(target))
     }
 }
 
@@ -188,8 +205,7 @@ fn finish(
     name: String,
     address: String,
 ) -> anyhow::Result<Source> {
-    cluster_model::validate::name("name", &name)
-        .map_err(|invalid| anyhow::anyhow!("--name: {invalid}"))?;
+    cluster_model::validate::name("name", &name).map_err(|invalid| anyhow!("--name: {invalid}"))?;
     if address.parse::<std::net::SocketAddr>().is_err() {
         bail!("--advertise is needed: IP:PORT at which others will reach this manager");
     }
