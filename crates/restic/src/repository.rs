@@ -121,6 +121,11 @@ impl Repository {
         self.run_locked(&Call::of(&["prune", "--quiet", "--cleanup-cache"])).await.map(drop)
     }
 
+    /// Prunes a full target: deletes the packs that are entirely unused, and rewrites none, which would need space.
+    pub async fn prune_without_repacking(&self) -> Result<(), Error> {
+        self.run_locked(&Call::of(&["prune", "--quiet", "--max-repack-size=0"])).await.map(drop)
+    }
+
     /// Checks the structure, and reads one of `of` parts of the data, counted from 1.
     pub async fn check(&self, subset: u32, of: u32) -> Result<(), Error> {
         let subset = format!("--read-data-subset={subset}/{of}");

@@ -175,6 +175,31 @@ impl Reason for cluster_restic::Error {
     }
 }
 
+/// A failure of a step whose caller handles a lack of space.
+struct Failure {
+    message: String,
+    is_full: bool,
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Self {
+        Self { message, is_full: false }
+    }
+}
+
+impl From<cluster_restic::Error> for Failure {
+    fn from(error: cluster_restic::Error) -> Self {
+        let is_full = matches!(error, cluster_restic::Error::Full { .. });
+        Self { message: chain(&error), is_full }
+    }
+}
+
+impl Reason for Failure {
+    fn reason(self) -> String {
+        self.message
+    }
+}
+
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, String> {

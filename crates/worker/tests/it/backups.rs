@@ -1,6 +1,7 @@
 //! Backups and restores with the real restic, real file systems, and dumps in real containers.
 
 use std::fs;
+use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -211,6 +212,38 @@ fn missing_data_pushes_no_backup_out_and_checks_leave_nothing() {
         fs::remove_dir_all(&target).unwrap();
         let gone = backups.run(knowing(7, Work::Backup)).await.error;
         assert!(gone.contains("mount that storage") && !target.exists(), "{gone}");
+        backups.close(2);
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
+fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let backups = Backups::start(&node);
+        let data = backups.open(1, FOLDER);
+        // The target is a file system with space for two backups of 9 MiB.
+        let disk = backups.open(2, Form { size_bytes: 48 << 20, btrfs: false });
+        let space = nix::sys::statvfs::statvfs(&disk).unwrap();
+        let surplus = space.blocks_available() * space.fragment_size() - (23 << 20);
+        fs::write(disk.join("ballast"), vec![1; surplus as usize]).unwrap();
+        let target = PathBuf::from(backups.repository().address);
+        std::os::unix::fs::symlink(&disk, &target).unwrap();
+        let back_up = async |ticket: u64, mebibytes: u64, last: u32| {
+            let mut random = fs::File::open("/dev/urandom").unwrap().take(mebibytes << 20);
+            io::copy(&mut random, &mut fs::File::create(data.join("file")).unwrap()).unwrap();
+            let keep = Some(pb::KeepBackups { last, ..Default::default() });
+            let item = pb::BackUpPart { keep, ..backups.backup(ticket, stored(1, FOLDER)) };
+            backups.run(item).await.error
+        };
+        assert_eq!(back_up(1, 9, 5).await, "");
+        assert_eq!(back_up(2, 9, 5).await, "");
+        assert_eq!(back_up(3, 10, 1).await, "");
+        let error = back_up(4, 30, 1).await;
+        assert!(error.ends_with("enlarge the target, or lower --backup-keep"), "{error}");
+        assert_eq!(backups.listed().await, [("in-use".to_owned(), 10 << 20)]);
         backups.close(2);
         machine.stop(scope).await;
         machine

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{DUMP, Reason};
+use super::{DUMP, Failure, Reason};
 use crate::node::{Node, container_id};
 
 /// Runs `$1`. In `pg_dump | gzip` a failure of the first must count, and Debian's `sh` cannot do that.
@@ -39,7 +39,7 @@ pub async fn store(
     line: &str,
     repository: &Repository,
     label: Label<'_>,
-) -> Result<(String, u64), String> {
+) -> Result<(String, u64), Failure> {
     let ExecSession { stdout, stderr, exit, .. } =
         Command::start(node, task, line, false).await?.session;
     let (mut dump, stream) = tokio::io::duplex(CHUNK);
@@ -56,7 +56,7 @@ pub async fn store(
     };
     let is_whole = async { is_whole.await.unwrap_or_else(|_| Err("it was cut off".to_owned())) };
     tokio::select! {
-        stored = repository.store_stream(label, DUMP, stream, is_whole) => stored.map_err(Reason::reason),
+        stored = repository.store_stream(label, DUMP, stream, is_whole) => stored.map_err(Failure::from),
         never = writing => never,
     }
 }

@@ -11,8 +11,15 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_restic::{Error, Keep, Label, Repository, Snapshot};
 use futures::FutureExt as _;
 
-use super::{Job, blocking, command, repository, source};
+use super::{Failure, Job, blocking, command, repository, source};
 use crate::volumes::subvolumes::Shelf;
+
+/// A backup that was just made.
+struct Stored {
+    id: String,
+    bytes: u64,
+    method: Method,
+}
 
 impl Job {
     /// `made` has the backup, also if what follows it fails.
@@ -30,18 +37,37 @@ impl Job {
         }
         let target = repository.target().clone();
         self.while_wanted(blocking(move || target.check_persistent())).await?;
-        let earlier = self.while_wanted(repository.open()).await?;
-        let (id, bytes, method) = if item.command.is_empty() {
-            self.store_files(item, &repository, host).await?
-        } else {
-            let label = Label { host, method: Method::Dump.name(), is_set_aside: false };
-            let dump = command::store(node, &item.task_id, &item.command, &repository, label);
-            let (id, bytes) = self.while_wanted(dump).await?;
-            (id, bytes, Method::Dump)
-        };
+        let mut earlier = self.while_wanted(repository.open()).await?;
+        let mut stored = Box::pin(self.store(item, &repository, host)).await;
+        if let Err(Failure { message, is_full: true }) = &stored {
+            let freed = self.while_wanted(free_space(&repository, host, item, &earlier)).await;
+            let failed = |why: String| format!("{message}; freeing space failed too: {why}");
+            if !freed.map_err(failed)? {
+                return Err(format!("{message}; enlarge the target, or lower --backup-keep"));
+            }
+            earlier = self.while_wanted(repository.snapshots()).await?;
+            stored = Box::pin(self.store(item, &repository, host)).await;
+        }
+        let Stored { id, bytes, method } = stored.map_err(|failure| failure.message)?;
         *made = Some(Backup { id, at_ms: 0, bytes, method: method.name().to_owned() });
-        let forgotten = self.while_wanted(forget(&repository, host, item, earlier)).await;
+        let forgotten = self.while_wanted(apply_retention(&repository, host, item, &earlier)).await;
         forgotten.map_err(|why| format!("the backup was made, but older ones stay: {why}"))
+    }
+
+    async fn store(
+        &self,
+        item: &pb::BackUpPart,
+        repository: &Repository,
+        host: &str,
+    ) -> Result<Stored, Failure> {
+        if item.command.is_empty() {
+            return Box::pin(self.store_files(item, repository, host)).await;
+        }
+        let node = &self.volumes.node;
+        let label = Label { host, method: Method::Dump.name(), is_set_aside: false };
+        let dump = Box::pin(command::store(node, &item.task_id, &item.command, repository, label));
+        let (id, bytes) = self.while_wanted(dump.map(Ok::<_, String>)).await??;
+        Ok(Stored { id, bytes, method: Method::Dump })
     }
 
     async fn store_files(
@@ -49,7 +75,7 @@ impl Job {
         item: &pb::BackUpPart,
         repository: &Repository,
         host: &str,
-    ) -> Result<(String, u64, Method), String> {
+    ) -> Result<Stored, Failure> {
         let (claim, form) = self.claim(item.from.as_ref())?;
         if item.stopped {
             let idle = self.volumes.holds.idle(claim.copy());
@@ -63,15 +89,15 @@ impl Job {
             (false, false) => Method::InUse,
         };
         let label = Label { host, method: method.name(), is_set_aside: false };
-        let storing = repository.store_folder(label, &source.folder, source.bytes);
-        let stored = self.while_wanted(storing).await;
+        let storing = Box::pin(repository.store_folder(label, &source.folder, source.bytes));
+        let stored = self.while_wanted(storing.map(Ok::<_, String>)).await;
         if source.is_snapshot {
             let subvolumes = self.volumes.subvolumes(claim.copy());
             if let Err(error) = blocking(move || subvolumes.delete(Shelf::Backup, ticket)).await {
                 tracing::warn!(error, "the snapshot that a backup read stays for now");
             }
         }
-        stored.map(|id| (id, source.bytes, method))
+        Ok(Stored { id: stored??, bytes: source.bytes, method })
     }
 }
 
@@ -86,12 +112,39 @@ fn need_folder(folder: &Path, node: &str) -> io::Result<()> {
     )))
 }
 
+async fn apply_retention(
+    repository: &Repository,
+    host: &str,
+    item: &pb::BackUpPart,
+    earlier: &[Snapshot],
+) -> Result<(), Error> {
+    // Pruning may take long, and stopped tasks wait for the report. The weekly check prunes for them.
+    if forget(repository, host, item, earlier).await? && !item.stopped {
+        repository.prune().await?;
+    }
+    Ok(())
+}
+
+/// Applies the retention to a full target, and deletes what the failed upload left there. Every rule of a retention
+/// keeps the newest backup. Returns whether a backup was removed, so that another attempt may succeed.
+async fn free_space(
+    repository: &Repository,
+    host: &str,
+    item: &pb::BackUpPart,
+    earlier: &[Snapshot],
+) -> Result<bool, Error> {
+    let has_removed = forget(repository, host, item, earlier).await?;
+    repository.prune_without_repacking().await?;
+    Ok(has_removed)
+}
+
+/// Returns whether a backup was removed.
 async fn forget(
     repository: &Repository,
     host: &str,
     item: &pb::BackUpPart,
-    earlier: Vec<Snapshot>,
-) -> Result<(), Error> {
+    earlier: &[Snapshot],
+) -> Result<bool, Error> {
     let pb::KeepBackups { last, hourly, daily, weekly, monthly, yearly } =
         item.keep.unwrap_or_default();
     let mut is_less = false;
@@ -99,20 +152,16 @@ async fn forget(
         is_less =
             repository.forget(host, Keep { last, hourly, daily, weekly, monthly, yearly }).await?;
     }
-    let has_had_its_time = |snapshot: &Snapshot| {
+    let has_had_its_time = |snapshot: &&Snapshot| {
         snapshot.host == host
             && snapshot.is_set_aside
             && date_ms().saturating_sub(snapshot.at_ms) > ASIDE_MS
     };
     let over: Vec<String> =
-        earlier.into_iter().filter(has_had_its_time).map(|over| over.id).collect();
+        earlier.iter().filter(has_had_its_time).map(|over| over.id.clone()).collect();
     if !over.is_empty() {
         repository.remove(&over).await?;
         is_less = true;
     }
-    // It may take long, and tasks that were stopped wait for the report. Their room is freed with the weekly check.
-    if is_less && !item.stopped {
-        repository.prune().await?;
-    }
-    Ok(())
+    Ok(is_less)
 }
