@@ -140,6 +140,16 @@ pub(super) fn reclaim(mounted: &Path) -> io::Result<()> {
     call("btrfs", &["filesystem", "sync"], &[mounted]).map(drop)
 }
 
+/// Reads the extent map of every file in the subvolume.
+pub(super) fn exclusive_bytes(subvolume: &Path) -> io::Result<u64> {
+    let output = call("btrfs", &["filesystem", "du", "--summarize", "--raw"], &[subvolume])?;
+    // The line below the header has the columns Total, Exclusive, Set shared and Filename.
+    let column = output.lines().nth(1).and_then(|line| line.split_whitespace().nth(1));
+    column.and_then(|bytes| bytes.parse().ok()).ok_or_else(|| {
+        io::Error::other(format!("unexpected output of `btrfs filesystem du`: {output}"))
+    })
+}
+
 pub(super) fn is_read_only(subvolume: &Path) -> io::Result<bool> {
     let said = call("btrfs", &["property", "get", "-t", "subvol"], &[subvolume, "ro".as_ref()])?;
     Ok(said.trim() == "ro=true")

@@ -39,7 +39,12 @@ pub struct Space {
 
 impl Space {
     pub fn is_tight(self) -> bool {
-        self.free_bytes < self.size_bytes / 100 * TIGHT_PERCENT
+        self.free_bytes < self.reserve_bytes()
+    }
+
+    /// The free space below which the file system counts as nearly full.
+    pub fn reserve_bytes(self) -> u64 {
+        self.size_bytes / 100 * TIGHT_PERCENT
     }
 }
 
@@ -74,6 +79,10 @@ pub trait FileSystems: Send + Sync {
     fn delete(&self, subvolume: &Path) -> io::Result<()>;
     /// Waits until the room of deleted subvolumes is free.
     fn reclaim(&self, copy: &Path) -> io::Result<()>;
+    /// The size of the data that no other subvolume shares. Simulated file systems never fill, and do not measure it.
+    fn exclusive_bytes(&self, _subvolume: &Path) -> io::Result<u64> {
+        Ok(0)
+    }
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool>;
     /// A few bytes that tasks do not see, and that go with the subvolume into snapshots and to other nodes.
     fn note(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>>;

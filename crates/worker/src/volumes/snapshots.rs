@@ -1,14 +1,14 @@
 //! Snapshots before updates: made between two revisions of a service, while the data is at rest, and kept in the image.
 //!
 //! *Flow*: [`before_start`] runs when the last container has let go of a part, and notes in the image who has it next.
-//! [`run`] removes what is too much and finds what to report. *Guarantee*: no task waits for room or fails for a
-//! snapshot.
+//! [`run`] removes what is too much and finds what to report. *Guarantee*: snapshots give way to the writer, except
+//! for the newest one while it holds less than a tenth of the image.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster_daemon::{blocking, date_ms, lock};
 use cluster_model::volume::restoring::ASIDE_MS;
@@ -24,6 +24,8 @@ use crate::assignments::{Assignment, copy_from_pb};
 const WATCHING: Duration = Duration::from_secs(1);
 /// How often all are looked after, if nothing happens.
 const KEEPING: Duration = Duration::from_secs(600);
+/// A nearly full image that keeps its newest snapshot is measured again after this multiple of the time that it took.
+const RECHECK_FACTOR: u32 = 20;
 /// Services of one part whose revisions are remembered.
 const WRITERS_MAX: usize = 16;
 
@@ -39,6 +41,8 @@ struct Kept {
     /// The oldest first.
     notes: Vec<SnapshotNote>,
     for_room: bool,
+    /// The image is nearly full and keeps its newest snapshot, so it is not watched before this time.
+    recheck_at: Option<Instant>,
 }
 
 impl Kept {
@@ -185,6 +189,9 @@ async fn look_after(volumes: &Volumes, copy: PathBuf, part: &pb::SizedPart, need
 }
 
 /// Removes what has had its time, what is too much, and the oldest snapshots while the image is nearly full.
+///
+/// The newest snapshot is the way back from an update that fills the image, so it goes only if that frees enough space.
+/// Older ones are not measured: blocks that they share with each other count as exclusive to none of them.
 fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::Result<Kept> {
     for number in subvolumes.list(Shelf::Aside)? {
         if !part.asides.contains(&number)
@@ -195,12 +202,18 @@ fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::R
     }
     let numbers = subvolumes.list(Shelf::Snapshots)?;
     let surplus = numbers.len().saturating_sub(part.snapshots as usize);
-    let mut for_room = false;
+    let newest = numbers.last().copied();
+    let (mut for_room, mut recheck_at) = (false, None);
     for (place, number) in numbers.into_iter().enumerate() {
         if needed.contains(&number) {
             continue;
         }
+        let begun = Instant::now();
         if place >= surplus && !stays_tight(subvolumes)? {
+            break;
+        }
+        if place >= surplus && Some(number) == newest && !frees_enough(subvolumes, number)? {
+            recheck_at = Some(Instant::now() + begun.elapsed() * RECHECK_FACTOR);
             break;
         }
         match subvolumes.delete(Shelf::Snapshots, number) {
@@ -215,7 +228,18 @@ fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::R
     if for_room {
         subvolumes.reclaim()?;
     }
-    Ok(Kept { notes: notes(subvolumes)?, for_room })
+    Ok(Kept { notes: notes(subvolumes)?, for_room, recheck_at })
+}
+
+/// Whether deleting the snapshot would leave even a full image with its reserve. If that is unknown, the writer wins.
+fn frees_enough(subvolumes: &Subvolumes, number: u64) -> io::Result<bool> {
+    match subvolumes.exclusive_bytes(Shelf::Snapshots, number) {
+        Ok(bytes) => Ok(bytes >= subvolumes.space()?.reserve_bytes()),
+        Err(error) => {
+            tracing::warn!(%error, number, "failed to measure a snapshot");
+            Ok(true)
+        }
+    }
 }
 
 /// Also with the room of all that was deleted.
@@ -229,10 +253,10 @@ fn stays_tight(subvolumes: &Subvolumes) -> io::Result<bool> {
 
 /// Returns when an image that has snapshots is nearly full.
 async fn one_is_tight(volumes: &Volumes) {
-    let watched: Vec<Subvolumes> = {
+    let watched: Vec<(Subvolumes, Option<Instant>)> = {
         let all = lock(&volumes.snapshots.kept);
         let with_snapshots = all.iter().filter(|(_, kept)| !kept.notes.is_empty());
-        with_snapshots.map(|(copy, _)| volumes.subvolumes(copy)).collect()
+        with_snapshots.map(|(copy, kept)| (volumes.subvolumes(copy), kept.recheck_at)).collect()
     };
     if watched.is_empty() {
         return std::future::pending().await;
@@ -240,7 +264,10 @@ async fn one_is_tight(volumes: &Volumes) {
     loop {
         tokio::time::sleep(WATCHING).await;
         let watched = watched.clone();
-        let is_tight = |copy: &Subvolumes| copy.space().is_ok_and(|space| space.is_tight());
+        let is_tight = |(copy, recheck_at): &(Subvolumes, Option<Instant>)| {
+            recheck_at.is_none_or(|at| at <= Instant::now())
+                && copy.space().is_ok_and(|space| space.is_tight())
+        };
         if blocking(move || watched.iter().any(is_tight)).await.unwrap_or(false) {
             return;
         }

@@ -119,6 +119,11 @@ impl Subvolumes {
         self.file_systems.space(&self.copy)
     }
 
+    /// An estimate of the space that deleting this subvolume would free.
+    pub fn exclusive_bytes(&self, shelf: Shelf, number: u64) -> io::Result<u64> {
+        self.file_systems.exclusive_bytes(&self.path(shelf, number))
+    }
+
     /// Waits until the room of what was deleted is free.
     pub fn reclaim(&self) -> io::Result<()> {
         self.file_systems.reclaim(&self.copy)

@@ -181,6 +181,10 @@ impl FileSystems for ImageFiles {
         btrfs::reclaim(copy)
     }
 
+    fn exclusive_bytes(&self, subvolume: &Path) -> io::Result<u64> {
+        btrfs::exclusive_bytes(subvolume)
+    }
+
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool> {
         btrfs::is_read_only(subvolume)
     }

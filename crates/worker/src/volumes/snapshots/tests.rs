@@ -74,6 +74,28 @@ fn the_oldest_snapshots_go_but_none_that_a_restore_reads() {
     assert_eq!(part.list(Shelf::Aside).expect("listed"), [8], "not named, but young");
 }
 
+#[test]
+fn newest_snapshot_of_a_full_volume_is_deleted_only_if_that_frees_space() {
+    let bench = Bench::new();
+    let part = bench.btrfs(1);
+    let fill = |name: &str, mebibytes: u64| {
+        let mut file = File::create(part.data().join(name)).expect("created");
+        io::copy(&mut io::repeat(7).take(mebibytes << 20), &mut file).expect("written");
+        file.sync_all().expect("synced");
+    };
+    start(&part, 1, true);
+    fill("table", 40);
+    start(&part, 2, true);
+    fill("runaway", 68);
+    assert!(part.space().expect("measured").is_tight());
+    let kept = prune(&part, &keeping(2), &[]).expect("pruned");
+    assert_eq!((kept.notes.len(), kept.for_room), (1, false));
+
+    fs::remove_file(part.data().join("table")).expect("removed");
+    let kept = prune(&part, &keeping(2), &[]).expect("pruned");
+    assert_eq!((kept.notes.len(), kept.for_room), (0, true));
+}
+
 #[tokio::test(start_paused = true)]
 async fn snapshots_make_room_for_the_writer_and_the_managers_hear_why() {
     let bench = Bench::new();
