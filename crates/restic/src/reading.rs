@@ -19,14 +19,18 @@ impl Repository {
     pub async fn restore(&self, id: &str, target: &Path) -> Result<(), Error> {
         let mut call = Call::of(&["restore", "--quiet", id, "--target"]);
         call.args.push(target.as_os_str());
-        // Before release 0.15 holes in files are filled, and then may not fit where they came from.
-        if self.run(&Call::of(&["restore", "--help"])).await?.contains("--sparse") {
+        if self.restores_holes().await? {
             call = call.and(&["--sparse"]);
         }
         match self.run(&call).await {
             Err(error) if error.is_of_locking() => self.run(&call.and(&NO_LOCK)).await.map(drop),
             ended => ended.map(drop),
         }
+    }
+
+    /// Before release 0.15, restic fills the holes in files, which then may not fit where they came from.
+    pub async fn restores_holes(&self) -> Result<bool, Error> {
+        Ok(self.run(&Call::of(&["restore", "--help"])).await?.contains("--sparse"))
     }
 
     /// Writes a file of the snapshot to `sink` and returns its size. After a failure the sink may have a part of it.

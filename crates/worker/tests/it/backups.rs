@@ -251,6 +251,31 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
 }
 
 #[test]
+fn backup_and_verify_report_files_that_would_not_fit_the_volume() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let backups = Backups::start(&node);
+        let data = backups.open(1, BTRFS);
+        fs::write(data.join("file"), vec![7; 45 << 20]).unwrap();
+        for clone in ["second", "third"] {
+            let mut cp = std::process::Command::new("cp");
+            cp.args(["--reflink=always", "file", clone]).current_dir(&data);
+            assert!(cp.status().unwrap().success());
+        }
+        let made = backups.run(backups.backup(1, stored(1, BTRFS))).await;
+        assert!(made.backup.is_some() && made.error.contains("--size 184M"), "{made:?}");
+        let verify =
+            pb::BackUpPart { work: Work::Verify.into(), ..backups.backup(2, stored(1, BTRFS)) };
+        let error = backups.run(verify).await.error;
+        assert!(error.contains("is intact, but") && error.contains("--size"), "{error}");
+        assert_eq!(backups.run(backups.backup(3, stored(1, BTRFS))).await.error, "");
+        backups.close(1);
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
 fn a_dump_that_fails_or_is_called_off_leaves_no_backup() {
     on_a_machine(async |mut machine| {
         let (scope, node) = machine.begin().await;

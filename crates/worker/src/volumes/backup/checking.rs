@@ -7,7 +7,7 @@ use cluster_model::volume::backups::{CHECK_SUBSETS, Method};
 use cluster_pb::dispatcher::v1 as pb;
 use nix::sys::statvfs::statvfs;
 
-use super::{DUMP, Job, blocking, find, repository, tidying};
+use super::{DUMP, Job, blocking, find, repository, source, tidying};
 
 /// Stays free for the node's tasks.
 const SPARE_BYTES: u64 = 200 << 20;
@@ -46,7 +46,14 @@ impl Job {
             }
             let (root, name) = (node.data.root().to_owned(), node.name.clone());
             blocking(move || need_room(&root, &name, backup.bytes)).await?;
-            self.while_wanted(repository.restore(&backup.id, &scratch)).await
+            self.while_wanted(repository.restore(&backup.id, &scratch)).await?;
+            let Some(limit) = volume_size(item) else { return Ok(()) };
+            let files = scratch.join(cluster_restic::FOLDER);
+            let needed = blocking(move || Ok(source::size(&files).without_holes)).await?;
+            if needed > limit {
+                return Err(format!("{} is intact, but {}", backup.id, larger_size_advice(needed)));
+            }
+            Ok(())
         };
         let restored = restoring.await;
         if let Err(error) = blocking(move || tidying::remove(&scratch)).await {
@@ -54,6 +61,22 @@ impl Job {
         }
         restored
     }
+}
+
+/// Returns `None` for a volume without a size.
+pub fn volume_size(item: &pb::BackUpPart) -> Option<u64> {
+    item.from.as_ref().map(|from| from.size_bytes).filter(|bytes| *bytes > 0)
+}
+
+/// Explains a backup whose restored files take `bytes`, which is more than the volume holds.
+pub fn larger_size_advice(bytes: u64) -> String {
+    let needed = bytes.div_ceil(1 << 20);
+    // The file system takes a part of the size for itself.
+    let size = needed + needed / 4 + 16;
+    format!(
+        "its files take up to {needed} MiB when restored, which the volume cannot hold; enlarge it with \
+         `clusterctl volume update --size {size}M`"
+    )
 }
 
 /// On the disk of this folder. Blocking.

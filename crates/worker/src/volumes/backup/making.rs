@@ -11,13 +11,15 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_restic::{Error, Keep, Label, Repository, Snapshot};
 use futures::FutureExt as _;
 
+use super::checking::{larger_size_advice, volume_size};
+use super::source::Size;
 use super::{Failure, Job, blocking, command, repository, source};
 use crate::volumes::subvolumes::Shelf;
 
 /// A backup that was just made.
 struct Stored {
     id: String,
-    bytes: u64,
+    size: Size,
     method: Method,
 }
 
@@ -48,10 +50,24 @@ impl Job {
             earlier = self.while_wanted(repository.snapshots()).await?;
             stored = Box::pin(self.store(item, &repository, host)).await;
         }
-        let Stored { id, bytes, method } = stored.map_err(|failure| failure.message)?;
-        *made = Some(Backup { id, at_ms: 0, bytes, method: method.name().to_owned() });
+        let Stored { id, size, method } = stored.map_err(|failure| failure.message)?;
+        *made = Some(Backup { id, at_ms: 0, bytes: size.bytes, method: method.name().to_owned() });
         let forgotten = self.while_wanted(apply_retention(&repository, host, item, &earlier)).await;
-        forgotten.map_err(|why| format!("the backup was made, but older ones stay: {why}"))
+        forgotten.map_err(|why| format!("the backup was made, but older ones stay: {why}"))?;
+        let Some(limit) = volume_size(item).filter(|_| method != Method::Dump) else {
+            return Ok(());
+        };
+        // Managers repeat a failed backup every few minutes, so only the first one that is too large reports it.
+        let previous = earlier.iter().rfind(|it| it.host == host && !it.is_set_aside);
+        if size.bytes <= limit || previous.is_some_and(|it| it.bytes > limit) {
+            return Ok(());
+        }
+        let has_holes = self.while_wanted(repository.restores_holes()).await?;
+        let needed = if has_holes { size.without_holes } else { size.bytes };
+        if needed > limit {
+            return Err(format!("the backup was made, but {}", larger_size_advice(needed)));
+        }
+        Ok(())
     }
 
     async fn store(
@@ -67,7 +83,7 @@ impl Job {
         let label = Label { host, method: Method::Dump.name(), is_set_aside: false };
         let dump = Box::pin(command::store(node, &item.task_id, &item.command, repository, label));
         let (id, bytes) = self.while_wanted(dump.map(Ok::<_, String>)).await??;
-        Ok(Stored { id, bytes, method: Method::Dump })
+        Ok(Stored { id, size: Size { bytes, without_holes: bytes }, method: Method::Dump })
     }
 
     async fn store_files(
@@ -89,7 +105,7 @@ impl Job {
             (false, false) => Method::InUse,
         };
         let label = Label { host, method: method.name(), is_set_aside: false };
-        let storing = Box::pin(repository.store_folder(label, &source.folder, source.bytes));
+        let storing = Box::pin(repository.store_folder(label, &source.folder, source.size.bytes));
         let stored = self.while_wanted(storing.map(Ok::<_, String>)).await;
         if source.is_snapshot {
             let subvolumes = self.volumes.subvolumes(claim.copy());
@@ -97,7 +113,7 @@ impl Job {
                 tracing::warn!(error, "the snapshot that a backup read stays for now");
             }
         }
-        Ok(Stored { id: stored??, bytes: source.bytes, method })
+        Ok(Stored { id: stored??, size: source.size, method })
     }
 }
 

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use cluster_model::volume::backups::Method;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_restic::{FOLDER, Label, Repository, Snapshot};
+use cluster_restic::{Error, FOLDER, Label, Repository, Snapshot};
 use cluster_runtime::within::unfinished;
 use futures::FutureExt as _;
 
-use super::checking::need_room;
+use super::checking::{larger_size_advice, need_room};
 use super::command::{self, Command};
 use super::journal::{self, Step};
-use super::{Job, blocking, find, repository, tidying};
+use super::{Job, Reason, blocking, find, repository, tidying};
 use crate::volumes::claims::Claim;
 use crate::volumes::file_systems::{Form, Kind};
 use crate::volumes::subvolumes::{History, Shelf};
@@ -69,7 +69,14 @@ impl Job {
         let (volumes, claimed, bytes) = (self.volumes.clone(), claim.clone(), backup.bytes);
         let target = blocking(move || begin(&volumes, &claimed, form, bytes)).await?;
         // The managers have what is left of a failure discarded.
-        self.while_wanted(repository.restore(&backup.id, &target)).await?;
+        let restoring =
+            Box::pin(repository.restore(&backup.id, &target)).map(|restored| match restored {
+                Err(error @ Error::Full { .. }) if form.size_bytes > 0 => {
+                    Err(format!("{error}; {}", larger_size_advice(bytes)))
+                }
+                other => other.map_err(Reason::reason),
+            });
+        self.while_wanted(restoring).await?;
         let volumes = self.volumes.clone();
         blocking(move || finish(&volumes, claim.copy(), form)).await
     }

@@ -22,9 +22,16 @@ const LINKED_MAX: usize = 1_000_000;
 /// The inode of the empty folder that a snapshot has in place of a subvolume.
 const LEFT_OUT: u64 = 2;
 
+/// The total size of some files. Clones of a file count in full, because restic restores them as copies.
+#[derive(Clone, Copy, Default)]
+pub struct Size {
+    pub bytes: u64,
+    pub without_holes: u64,
+}
+
 pub struct Source {
     pub folder: PathBuf,
-    pub bytes: u64,
+    pub size: Size,
     /// It is on [`Shelf::Backup`] under the ticket, until the caller deletes it.
     pub is_snapshot: bool,
 }
@@ -72,7 +79,7 @@ pub fn open(volumes: &Volumes, claim: &Claim, form: Form, ticket: u64) -> io::Re
     if !folder.try_exists()? {
         return Err(missing(&folder));
     }
-    Ok(Source { bytes: size(&folder), folder, is_snapshot: kind == Some(Kind::Btrfs) })
+    Ok(Source { size: size(&folder), folder, is_snapshot: kind == Some(Kind::Btrfs) })
 }
 
 /// Of `data`, which tasks may be writing.
@@ -128,8 +135,9 @@ fn prepare(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> {
 }
 
 /// Of the files in it. What goes meanwhile does not count, and restic reports what cannot be read.
-fn size(folder: &Path) -> u64 {
-    let (mut folders, mut linked, mut bytes) = (vec![folder.to_owned()], BTreeSet::new(), 0u64);
+pub fn size(folder: &Path) -> Size {
+    let (mut folders, mut linked) = (vec![folder.to_owned()], BTreeSet::new());
+    let mut total = Size::default();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             let Ok(file) = entry.metadata() else { continue };
@@ -137,11 +145,13 @@ fn size(folder: &Path) -> u64 {
             if file.is_dir() {
                 folders.push(entry.path());
             } else if file.is_file() && (!may_repeat || linked.insert(file.ino())) {
-                bytes = bytes.saturating_add(file.len());
+                let allocated = file.len().min(file.blocks().saturating_mul(512));
+                total.bytes = total.bytes.saturating_add(file.len());
+                total.without_holes = total.without_holes.saturating_add(allocated);
             }
         }
     }
-    bytes
+    total
 }
 
 #[cfg(test)]
