@@ -38,6 +38,21 @@ pub struct Source {
 
 /// Makes nothing that is missing: empty backups would push the good ones out.
 pub fn open(volumes: &Volumes, claim: &Claim, form: Form, ticket: u64) -> io::Result<Source> {
+    locate(volumes, claim, form, ticket).map_err(|error| explain_full(error, &volumes.node.name))
+}
+
+/// Without this, users would take a full volume for a full target.
+fn explain_full(error: io::Error, node: &str) -> io::Error {
+    if error.kind() != io::ErrorKind::StorageFull {
+        return error;
+    }
+    io::Error::other(format!(
+        "the volume on {node} is too full for the snapshot that a backup reads; delete files in it, or enlarge it \
+         with `clusterctl volume update --size`: {error}"
+    ))
+}
+
+fn locate(volumes: &Volumes, claim: &Claim, form: Form, ticket: u64) -> io::Result<Source> {
     let (file_systems, copy) = (&volumes.node.parts.file_systems, claim.copy());
     let missing = |path: &Path| {
         let (name, path) = (&volumes.node.name, path.display());
@@ -185,5 +200,13 @@ mod tests {
         bench.file_systems.delete(&copy.data().join("inner")).expect("deleted");
         copy.replace(&earlier, 2).expect("rolled back");
         open(&volumes, &bench.claim(1), BTRFS, 7).expect("an empty folder is no loss");
+    }
+
+    #[test]
+    fn lack_of_space_names_the_volume_and_the_remedy() {
+        let explained = |errno: Errno| explain_full(errno.into(), "worker-1").to_string();
+        let full = explained(Errno::ENOSPC);
+        assert!(full.contains("the volume on worker-1") && full.contains("--size"), "{full}");
+        assert!(!explained(Errno::EIO).contains("--size"));
     }
 }
