@@ -276,6 +276,26 @@ fn backup_and_verify_report_files_that_would_not_fit_the_volume() {
 }
 
 #[test]
+fn backup_of_files_in_use_makes_the_next_one_read_recent_files_again() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let backups = Backups::start(&node);
+        let directory = backups.open(1, FOLDER).join("base");
+        let file = directory.join("mapped");
+        fs::create_dir(&directory).unwrap();
+        fs::write(&file, "rows").unwrap();
+        let before = file.metadata().unwrap();
+        assert_eq!(backups.run(backups.backup(1, stored(1, FOLDER))).await.error, "");
+        let after = file.metadata().unwrap();
+        // restic compares the ctime with the one in the previous backup.
+        assert_ne!((before.ctime(), before.ctime_nsec()), (after.ctime(), after.ctime_nsec()));
+        assert_eq!(before.modified().unwrap(), after.modified().unwrap());
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
 fn a_dump_that_fails_or_is_called_off_leaves_no_backup() {
     on_a_machine(async |mut machine| {
         let (scope, node) = machine.begin().await;

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::SystemTime;
 
 use cluster_daemon::date_ms;
 use cluster_model::volume::backups::Method;
@@ -14,6 +15,7 @@ use futures::FutureExt as _;
 use super::checking::{larger_size_advice, volume_size};
 use super::source::Size;
 use super::{Failure, Job, blocking, command, repository, source};
+use crate::volumes::age;
 use crate::volumes::subvolumes::Shelf;
 
 /// A backup that was just made.
@@ -105,8 +107,15 @@ impl Job {
             (false, false) => Method::InUse,
         };
         let label = Label { host, method: method.name(), is_set_aside: false };
+        let since = age::doubtful_since(SystemTime::now());
         let storing = Box::pin(repository.store_folder(label, &source.folder, source.size.bytes));
         let stored = self.while_wanted(storing.map(Ok::<_, String>)).await;
+        if method == Method::InUse {
+            let folder = source.folder.clone();
+            if let Err(error) = blocking(move || source::mark_recent_files(&folder, since)).await {
+                tracing::warn!(error, "failed to mark recently changed files for the next backup");
+            }
+        }
         if source.is_snapshot {
             let subvolumes = self.volumes.subvolumes(claim.copy());
             if let Err(error) = blocking(move || subvolumes.delete(Shelf::Backup, ticket)).await {

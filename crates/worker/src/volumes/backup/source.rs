@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use nix::errno::Errno;
-use nix::fcntl::AT_FDCWD;
+use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 
@@ -143,6 +143,33 @@ fn prepare(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> {
                     Ok(()) | Err(Errno::EPERM) => {}
                     Err(errno) => return Err(errno.into()),
                 }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// After a backup of files in use, changes the ctime of those that changed since `since`, so that the next backup reads
+/// them again. A write to a mapped page that is already dirty changes no timestamp, and restic would skip the file.
+///
+/// It sets the access time, as a read may. Files that vanish meanwhile or are immutable are skipped.
+pub fn mark_recent_files(root: &Path, since: i64) -> io::Result<()> {
+    let root_directory = fs::File::open(root)?;
+    let mut folders = vec![PathBuf::from(".")];
+    while let Some(folder) = folders.pop() {
+        // The task may replace a directory by a link to the machine's files at any time.
+        let how = OpenHow::new()
+            .flags(OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
+            .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
+        let Ok(directory) = openat2(&root_directory, folder.as_path(), how) else { continue };
+        for entry in fs::read_dir(root.join(&folder)).into_iter().flatten().flatten() {
+            let (Ok(file), name) = (entry.metadata(), entry.file_name()) else { continue };
+            if file.is_dir() {
+                folders.push(folder.join(name));
+            } else if file.is_file() && file.ctime() >= since {
+                let (now, same) = (TimeSpec::UTIME_NOW, TimeSpec::UTIME_OMIT);
+                let flags = UtimensatFlags::NoFollowSymlink;
+                let _ = utimensat(&directory, name.as_os_str(), &now, &same, flags);
             }
         }
     }
