@@ -150,6 +150,14 @@ pub(super) fn exclusive_bytes(subvolume: &Path) -> io::Result<u64> {
     })
 }
 
+pub(super) fn nested(subvolume: &Path) -> io::Result<Option<String>> {
+    if !subvolume.try_exists()? {
+        return Ok(None);
+    }
+    let output = call("btrfs", &["subvolume", "list", "-o"], &[subvolume])?;
+    Ok(output.lines().find_map(|line| line.split_once(" path ")).map(|(_, path)| path.to_owned()))
+}
+
 pub(super) fn is_read_only(subvolume: &Path) -> io::Result<bool> {
     let said = call("btrfs", &["property", "get", "-t", "subvol"], &[subvolume, "ro".as_ref()])?;
     Ok(said.trim() == "ro=true")

@@ -83,6 +83,10 @@ pub trait FileSystems: Send + Sync {
     fn exclusive_bytes(&self, _subvolume: &Path) -> io::Result<u64> {
         Ok(0)
     }
+    /// The path, from the root of the copy, of a subvolume inside this one. Simulated file systems have none.
+    fn nested(&self, _subvolume: &Path) -> io::Result<Option<String>> {
+        Ok(None)
+    }
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool>;
     /// A few bytes that tasks do not see, and that go with the subvolume into snapshots and to other nodes.
     fn note(&self, subvolume: &Path) -> io::Result<Option<Vec<u8>>>;

@@ -183,9 +183,23 @@ impl Subvolumes {
     pub fn replace(&self, source: &Path, number: u64) -> io::Result<()> {
         let _alone = self.alone()?;
         let (data, next) = (self.data(), self.copy.join(NEXT));
+        // Earlier releases replaced data that had a subvolume, whose only copy is then here.
+        if let Some(nested) = self.file_systems.nested(&next)? {
+            return Err(io::Error::other(format!(
+                "an earlier rollback left the btrfs subvolume {} on the volume's node: save its files, and remove it \
+                 with `btrfs subvolume delete`",
+                self.copy.join(nested).display()
+            )));
+        }
         self.file_systems.delete(&next)?;
         if self.has_replaced(number)? {
             return self.file_systems.sync(&self.copy);
+        }
+        if let Some(nested) = self.file_systems.nested(&data)? {
+            return Err(io::Error::other(format!(
+                "`{}` in it is a btrfs subvolume, which cannot be set aside: replace it by a folder",
+                nested.strip_prefix("data/").unwrap_or(&nested)
+            )));
         }
         self.file_systems.snapshot(source, &next, true)?;
         // Numbers of snapshots go on from where they were.

@@ -185,6 +185,10 @@ impl FileSystems for ImageFiles {
         btrfs::exclusive_bytes(subvolume)
     }
 
+    fn nested(&self, subvolume: &Path) -> io::Result<Option<String>> {
+        btrfs::nested(subvolume)
+    }
+
     fn is_read_only(&self, subvolume: &Path) -> io::Result<bool> {
         btrfs::is_read_only(subvolume)
     }

@@ -75,3 +75,19 @@ fn data_that_filled_its_image_can_be_replaced() {
     copy.delete(Shelf::Aside, 2).and_then(|()| copy.reclaim()).expect("deleted");
     assert!(!copy.space().expect("known").is_tight());
 }
+
+#[test]
+fn data_with_a_nested_subvolume_is_not_replaced() {
+    let bench = Bench::new();
+    let copy = bench.btrfs(1);
+    write(&copy.data(), "good");
+    let good = copy.snapshot(Shelf::Snapshots, 1).expect("created");
+    write(&copy.data(), "damaged");
+    bench.file_systems.create(&copy.data().join("inner")).expect("created");
+    let refused = copy.replace(&good, 2).expect_err("refused").to_string();
+    assert!(refused.starts_with("`inner` in it is a btrfs subvolume"), "{refused}");
+    assert_eq!(read(&copy.data()), "damaged");
+    bench.file_systems.delete(&copy.data().join("inner")).expect("deleted");
+    copy.replace(&good, 3).expect("replaced");
+    assert_eq!(read(&copy.data()), "good");
+}
