@@ -1,5 +1,6 @@
 //! Makes a backup, and forgets those that are no longer kept.
 
+use std::fs;
 use std::io;
 use std::path::Path;
 use std::time::SystemTime;
@@ -35,9 +36,10 @@ impl Job {
         let node = &self.volumes.node;
         let (repository, host) = repository(node, item.repository.as_ref())?;
         let repository = if item.stopped { repository } else { repository.stepping_back() };
-        if let Some(folder) = repository.target().path().filter(|_| !item.newest.is_empty()) {
+        if let Some(folder) = repository.target().path() {
             let (folder, name) = (folder.to_owned(), node.name.clone());
-            self.while_wanted(blocking(move || need_folder(&folder, &name))).await?;
+            let has_backups = !item.newest.is_empty();
+            self.while_wanted(blocking(move || need_folder(&folder, &name, has_backups))).await?;
         }
         let target = repository.target().clone();
         self.while_wanted(blocking(move || target.check_persistent())).await?;
@@ -127,14 +129,44 @@ impl Job {
 }
 
 /// Where a share is not mounted, a new repository would be made on the node's own disk, and all would seem well.
-fn need_folder(folder: &Path, node: &str) -> io::Result<()> {
+fn need_folder(folder: &Path, node: &str, has_backups: bool) -> io::Result<()> {
     if folder.try_exists()? {
         return Ok(());
     }
-    Err(io::Error::other(format!(
-        "{}, which had its backups, is missing on {node}; mount that storage there, or create the folder to begin anew",
-        folder.display()
-    )))
+    if has_backups {
+        return Err(io::Error::other(format!(
+            "{}, which had its backups, is missing on {node}; mount that storage there, or create the folder to begin anew",
+            folder.display()
+        )));
+    }
+    // The repository of a part is TARGET/volumes/VOLUME/PART.
+    let target = folder.ancestors().nth(3).unwrap_or(folder);
+    if !target.try_exists()? {
+        return Err(io::Error::other(format!(
+            "the backup target {} is missing on {node}; mount that storage there, or create the directory",
+            target.display()
+        )));
+    }
+    let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    match missing_mount(&target.canonicalize()?, &fstab, &mounts) {
+        Some(point) => Err(io::Error::other(format!(
+            "{} is in /etc/fstab but is not mounted on {node}; mount it, so that backups do not go to the node's own disk",
+            point.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns a mount point at or above `target` that `fstab` lists and `mounts` lacks.
+fn missing_mount<'a>(target: &Path, fstab: &'a str, mounts: &str) -> Option<&'a Path> {
+    fn mount_points(table: &str) -> impl Iterator<Item = &Path> {
+        let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+        entries.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new)
+    }
+    mount_points(fstab)
+        .filter(|point| target.starts_with(point) && point.parent().is_some())
+        .find(|point| !mount_points(mounts).any(|mounted| mounted == *point))
 }
 
 async fn apply_retention(
@@ -189,4 +221,29 @@ async fn forget(
         is_less = true;
     }
     Ok(is_less)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_backup_needs_an_existing_target_directory() {
+        let directory = tempfile::tempdir().expect("created");
+        let target = directory.path().join("share");
+        let repository = target.join("volumes/db/1");
+        let refused = need_folder(&repository, "worker-1", false).expect_err("refused");
+        assert!(refused.to_string().contains("share is missing on worker-1"), "{refused}");
+        fs::create_dir(&target).expect("created");
+        need_folder(&repository, "worker-1", false).expect("accepted");
+    }
+
+    #[test]
+    fn unmounted_share_above_the_target_is_found() {
+        let fstab = "/dev/a / ext4\n#old:/ /srv nfs\nnas:/b /srv/share/ nfs\n/dev/b none swap\n";
+        let missing = |target: &str, mounts: &str| missing_mount(Path::new(target), fstab, mounts);
+        assert_eq!(missing("/srv/share/backups", ""), Some(Path::new("/srv/share")));
+        assert_eq!(missing("/srv/share/backups", "nas:/b /srv/share nfs4 rw 0 0\n"), None);
+        assert_eq!(missing("/srv/shared", ""), None);
+    }
 }
