@@ -12,7 +12,9 @@ pub const DUMP: [&str; 4] = [
     "--backup-command",
     "pg_dump -U postgres -Fc postgres",
     "--restore-command",
-    "pg_restore -U postgres -d postgres --clean --if-exists --single-transaction",
+    "pg_restore --clean --if-exists --single-transaction -f - | \
+     psql -U postgres -d postgres -v ON_ERROR_STOP=1 -c 'BEGIN; DROP SCHEMA public CASCADE; \
+     CREATE SCHEMA public AUTHORIZATION pg_database_owner; GRANT USAGE ON SCHEMA public TO PUBLIC' -f -",
 ];
 
 /// A backup that was made under load.
@@ -78,9 +80,12 @@ fn a_dump_in_s3_brings_postgres_back() {
     assert_eq!(site.run("volume backups db --quiet").trim(), backup.id);
     site.run_with("volume update db --yes", &DUMP);
 
-    db.ask("DROP TABLE ledger").expect("dropped");
+    db.ask("DELETE FROM ledger").expect("deleted");
+    db.ask("CREATE TABLE newer (n bigint REFERENCES ledger)").expect("migrated");
     site.run(&format!("volume restore db --backup {} --yes", backup.id));
     backup.assert_is_in(&site, &db);
+    let newer = db.ask("SELECT count(*) FROM pg_tables WHERE tablename = 'newer'");
+    assert_eq!(newer.expect("answered"), ["0"]);
     site.amcheck("db");
 }
 
