@@ -1,13 +1,16 @@
 //! Restart and reschedule: what follows when a task ended although it was wanted.
 //!
 //! Restart: the task ended by itself, its policy decides and counts. If it failed during an update
-//! that goes no further, its slot returns to the revision before. Reschedule: its node was
-//! lost, which is not its failure and costs no attempt. Either way the successor is made at once
-//! and prepared while it waits; here it is also set to run, when its time has come and nothing
-//! else in the slot may be alive. A task that started beside the slot's holder and ended is followed
-//! by another beside it for as long as the update wants one; when the holder itself ends, the task
-//! beside it takes over. A task that could not even start has shown that preparing is what
-//! fails, so its successor is not given to a node before its time.
+//! that goes no further, its slot returns to the revision before, provided that the restart
+//! condition asks for a successor at all.
+//!
+//! Reschedule: its node was lost, which is not its failure and costs no attempt.
+//!
+//! Either way the successor is made at once and prepared while it waits; here it is also set to run, when
+//! its time has come and nothing else in the slot may be alive. A task that started beside the slot's
+//! holder and ended is followed by another beside it for as long as the update wants one; when the holder
+//! itself ends, the task beside it takes over. A task that could not even start has shown that preparing
+//! is what fails, so its successor is not given to a node before its time.
 
 mod attempts;
 mod backoff;
@@ -105,7 +108,11 @@ fn succeed(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mut Steps
     if last.status.state == Observed::Lost {
         let known = last.node.is_some_and(|node| view.state.node(node).is_some());
         new.reason = Reason::Reschedule(if known { Moved::NodeDown } else { Moved::NodeRemoved });
-    } else if new.beside.is_none() && rollout::goes_back(view, last) {
+    } else if new.beside.is_none()
+        && rollout::goes_back(view, last)
+        // A one-shot program, such as a migration, must not be followed by its previous release.
+        && policy(view, last).is_some_and(|policy| attempts::meets_condition(policy, last, job))
+    {
         new.reason = Reason::Update;
         new.restarts = 0;
         new.not_before_ms = 0;

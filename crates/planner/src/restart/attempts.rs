@@ -14,13 +14,18 @@ pub(super) fn allows(
     job: bool,
     now_ms: u64,
 ) -> bool {
-    let condition = match policy.condition {
+    meets_condition(policy, last, job)
+        && policy.max_attempts.is_none_or(|max| made(policy, slot, last, now_ms) < max)
+}
+
+/// Whether the policy restarts a task that ended in this way, regardless of the number of attempts.
+pub(super) fn meets_condition(policy: &RestartPolicy, last: &Task, job: bool) -> bool {
+    match policy.condition {
         RestartCondition::None => false,
         RestartCondition::OnFailure => last.status.state != Observed::Complete,
         // What a job's task was for is done when it completes.
         RestartCondition::Any => !job || last.status.state != Observed::Complete,
-    };
-    condition && policy.max_attempts.is_none_or(|max| made(policy, slot, last, now_ms) < max)
+    }
 }
 
 /// Attempts that count: all of the slot under its revision, or those of the window. Tasks count

@@ -1,6 +1,6 @@
 //! Updates: lanes, settling, completion; stop first.
 
-use cluster_model::spec::{Amount, FailureAction};
+use cluster_model::spec::{Amount, FailureAction, RestartCondition};
 use cluster_model::{
     Command, Desired, NodeId, Observed, Reason, RolloutKind, RolloutState, ServiceId,
 };
@@ -86,6 +86,31 @@ fn a_slot_whose_new_task_fails_returns_to_the_revision_before() {
     world.settle_through_waits();
     assert_eq!(world.rollout(web).state, RolloutState::Paused);
     assert_eq!(world.serving(web, 1), 1);
+}
+
+#[test]
+fn a_one_shot_service_runs_each_release_once() {
+    for (condition, end) in [
+        (RestartCondition::OnFailure, Observed::Complete),
+        (RestartCondition::None, Observed::Complete),
+        (RestartCondition::None, Observed::Failed),
+    ] {
+        let mut world = World::with_nodes(1);
+        let mut spec = spec("migrate", 1);
+        spec.task.restart.condition = condition;
+        let migrate = world.create(1, spec);
+        for release in 1..=3 {
+            if release > 1 {
+                world.set_image(migrate, &format!("migrate:{release}"));
+            }
+            world.settle();
+            assert_eq!(revisions(&world, migrate), [release]);
+            let task = world.holder(migrate, 1).id;
+            world.ends(task, end);
+            world.settle_through_waits();
+            assert!(world.holders(migrate).is_empty(), "a task follows release {release}");
+        }
+    }
 }
 
 #[test]
