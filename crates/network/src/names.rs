@@ -31,7 +31,7 @@
 //! | SRV `_6379._tcp.web` | that port on every ready task |
 //! | an address | `web-1.web.cluster.internal` |
 //! | another single name, `other.shop` | no such name, as long as there is an application `shop` |
-//! | the rest | what the machine's resolvers say |
+//! | the rest | what the machine's resolvers say; REFUSED for a task that has only internal networks |
 //!
 //! A name in one of the domains in which the asker searches is first looked for without it: C libraries ask for
 //! `web.lan` when a program means `web`.

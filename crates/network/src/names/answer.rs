@@ -58,6 +58,7 @@ impl Index {
             (OpCode::Query, [query]) if query.query_class == DNSClass::IN => {
                 match self.records(from, &query.name, query.query_type, &mut answer) {
                     Some(code) => code,
+                    None if self.is_isolated(from) => ResponseCode::Refused,
                     None => return Reply::Forward,
                 }
             }
@@ -68,6 +69,10 @@ impl Index {
         answer.metadata.response_code = code;
         answer.answers.shuffle(&mut StdRng::seed_from_u64(chance));
         fitted(answer, limit.into()).map_or(Reply::Silence, Reply::Answer)
+    }
+
+    fn is_isolated(&self, from: Ipv4Addr) -> bool {
+        self.directory.askers.get(&from).is_some_and(|asker| asker.is_isolated)
     }
 
     /// Adds what is asked for. `None` when others know.

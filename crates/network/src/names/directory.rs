@@ -35,6 +35,9 @@ pub struct Asker {
     /// None from a worker of an older release, and while nobody knows its service.
     #[serde(default)]
     pub itself: Option<Itself>,
+    /// The task has only internal networks. Its queries are never forwarded, because names can carry data out.
+    #[serde(default)]
+    pub is_isolated: bool,
 }
 
 /// A task as its worker knows it, which is before managers tell of it.

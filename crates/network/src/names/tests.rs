@@ -316,6 +316,28 @@ fn services_are_found_where_the_asker_searches() {
 }
 
 #[test]
+fn queries_of_an_isolated_task_are_refused_instead_of_forwarded() {
+    let mut directory = index().directory;
+    let asker = directory.askers.get_mut(&CLIENT).unwrap();
+    asker.is_isolated = true;
+    asker.resolvers = vec![Ipv4Addr::new(192, 0, 2, 53).into()];
+    let index = Index::new(directory);
+    assert_eq!(addresses_in(&index, CLIENT, "web."), Some(vec![200]));
+    for (name, kind) in [
+        ("data.example.com.", RecordType::A),
+        ("data.example.com.", RecordType::TXT),
+        ("1.2.0.192.in-addr.arpa.", RecordType::PTR),
+    ] {
+        let question = question(name, kind);
+        for by in [Transport::Udp, Transport::Tcp] {
+            let answer = reply_of(&index, CLIENT, &question, by).expect("it is not forwarded");
+            assert_eq!(answer.metadata.response_code, ResponseCode::Refused, "{name}");
+            assert_eq!(reply_of(&index, SHOPPER, &question, by), None, "{name}");
+        }
+    }
+}
+
+#[test]
 fn a_stranger_is_told_to_ask_again() {
     let stranger = Ipv4Addr::new(10, 9, 9, 9);
     let answer = reply(stranger, &question("web.", RecordType::A), Transport::Udp).unwrap();

@@ -122,12 +122,15 @@ pub(super) fn directory(
             slot: named.tasks.get(id).map_or(here.place.slot, |task| task.slot).to_string(),
             addresses: addresses.iter().cloned().collect(),
         });
+        let is_open = |id: &str| wanted.networks.get(id).is_some_and(|network| !network.internal);
+        let is_isolated = !addresses.iter().any(|(network, _)| is_open(network));
         let asker = names::Asker {
             application: own.and_then(|named| named.application.clone()),
             networks: addresses.into_iter().map(|(network, _)| network).collect(),
             resolvers: here.place.resolvers.clone(),
             search: here.place.search.clone(),
             itself,
+            is_isolated,
         };
         here.addresses().map(|address| (address, asker.clone())).collect::<Vec<_>>()
     };

@@ -84,6 +84,30 @@ fn a_task_that_was_taken_over_keeps_its_resolvers() {
 }
 
 #[test]
+fn a_task_is_isolated_if_all_its_networks_are_internal() {
+    let mut told = told();
+    let back = ClusterNetwork {
+        name: "back".into(),
+        subnets: vec!["10.192.16.0/20".into()],
+        internal: true,
+        ..told.networks["net"].clone()
+    };
+    told.networks.insert("back".into(), back);
+    let is_isolated = |addresses: &[(&str, Ipv4Addr)]| {
+        let mut task = here(2, "s");
+        task.place.addresses = addresses.iter().map(|(id, ip)| ((*id).to_owned(), *ip)).collect();
+        let tasks = BTreeMap::from([("t1".to_owned(), task)]);
+        let wanted = wanted(&own(), &told, &tasks).unwrap();
+        directory(&told, &tasks, &wanted).askers[&addresses[0].1].is_isolated
+    };
+    let open = ("net", Ipv4Addr::new(10, 192, 0, 2));
+    let internal = ("back", Ipv4Addr::new(10, 192, 16, 2));
+    assert!(is_isolated(&[internal]));
+    assert!(!is_isolated(&[internal, open]));
+    assert!(!is_isolated(&[open]));
+}
+
+#[test]
 fn a_task_asks_as_one_of_its_application() {
     // The second was taken over, and only its id tells what it belongs to; nobody knows the third.
     let tasks = [("new", here(3, "s")), ("t1", here(2, "")), ("x", here(4, ""))];
