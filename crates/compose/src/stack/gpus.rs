@@ -25,12 +25,9 @@ pub fn read(service: &Part<'_>, notices: &mut Vec<Notice>) -> Result<Vec<String>
             devices.extend(device(&one, notices)?);
         }
     }
-    if let Some(runtime) = service.get("runtime") {
-        match runtime.text()? {
-            "nvidia" if devices.is_empty() => devices.extend(visible(service)),
-            "nvidia" | "runc" | "" => {}
-            _ => notices.push(runtime.notice("not honoured: the node's own runtime is used")),
-        }
+    let runtime = service.get("runtime").map(|runtime| runtime.text()).transpose()?;
+    if runtime == Some("nvidia") && devices.is_empty() {
+        devices.extend(visible(service));
     }
     devices.sort();
     devices.dedup();

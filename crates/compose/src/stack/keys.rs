@@ -59,6 +59,13 @@ const REFUSED: [(&str, &str); 7] = [
     ("provider", "nothing here makes such a service; name an image that does its work"),
 ];
 
+/// Keys that select a sandbox, each with the values that mean an ordinary container. All other values are refused,
+/// because the service would run with less isolation than the file asks for.
+const SANDBOXES: [(&str, &[&str]); 2] = [
+    ("runtime", &["", "runc", "io.containerd.runc.v2", "nvidia"]),
+    ("isolation", &["", "default", "process"]),
+];
+
 /// The keys that are honoured, beside those in [`OPTIONS`].
 const KEYS: [&str; 34] = [
     "pull_policy",
@@ -111,6 +118,15 @@ pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
     if let Some((_, way_out)) = REFUSED.iter().find(|(known, _)| *known == key) {
         return Err(part.refuse(format!("cannot be honoured on a cluster; {way_out}")));
     }
+    if let Some((_, ordinary)) = SANDBOXES.iter().find(|(known, _)| *known == key) {
+        let value = part.text()?;
+        if !ordinary.contains(&value) {
+            return Err(part.refuse(format!(
+                "`{value}` is not supported; remove `{key}` to run the service as an ordinary container, \
+                 without an additional sandbox"
+            )));
+        }
+    }
     let ignored = IGNORED.iter().map(|(known, _)| *known);
     let refused = REFUSED.iter().map(|(known, _)| *known);
     let known: Vec<&str> = honoured().chain(ignored).chain(refused).collect();
@@ -119,8 +135,9 @@ pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
 
 /// Adds the notice for a key that is not honoured.
 pub fn ignore(key: &str, part: &Part<'_>, notices: &mut Vec<Notice>) {
-    // What every container has anyway.
-    if part.text().is_ok_and(|text| ["private", "shareable"].contains(&text)) {
+    // Every container has private namespaces anyway, except for the user namespace.
+    let is_private = part.text().is_ok_and(|text| ["private", "shareable"].contains(&text));
+    if is_private && key != "userns_mode" {
         return;
     }
     let effect = IGNORED.iter().find(|(known, _)| *known == key).map_or("", |(_, effect)| effect);

@@ -73,6 +73,7 @@ fn what_compose_has_and_a_cluster_has_not_is_said_so() {
     for key in [
         "cpu_rt_runtime: 1",
         "cgroup: host",
+        "userns_mode: private",
         "annotations: [a=b]",
         "networks: {default: {gw_priority: 1}}",
     ] {
@@ -80,6 +81,21 @@ fn what_compose_has_and_a_cluster_has_not_is_said_so() {
         assert!(notices.len() == 1 && notices[0].effect.starts_with("not honoured"), "{notices:?}");
     }
     assert_eq!(stack(&one("cgroup: private")).unwrap().notices, []);
+}
+
+#[test]
+fn a_request_for_a_sandbox_is_refused() {
+    let one = |key: &str| format!("services:\n  web:\n    image: a\n    {key}\n");
+    for (key, value) in
+        [("runtime", "runsc"), ("runtime", "io.containerd.kata.v2"), ("isolation", "hyperv")]
+    {
+        let said = said(&one(&format!("{key}: {value}")));
+        let wanted = format!("compose.yaml:4: services.web.{key}: `{value}` is not supported");
+        assert!(said.starts_with(&wanted), "{said}");
+    }
+    for key in ["runtime: runc", "runtime: io.containerd.runc.v2", "isolation: default"] {
+        assert_eq!(stack(&one(key)).unwrap().notices, []);
+    }
 }
 
 #[test]
