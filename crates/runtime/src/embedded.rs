@@ -47,6 +47,7 @@ use crate::logs::{LogFiles, LogQuery, LogStream};
 use crate::observe::{Caps, Created, Event, EventStream, Exit, Observed, Started, State, Stats};
 use crate::runtime::Runtime;
 use crate::shim::Backend;
+use crate::shim::apparmor;
 use crate::shim::files::Folder;
 use crate::shim::protocol::{Reply, Request};
 use crate::spec::{ContainerId, ContainerSpec, InvalidSpec, Limits, Signal};
@@ -61,6 +62,9 @@ const SHIM_PATIENCE: Duration = Duration::from_secs(10);
 /// Why a privileged container is refused.
 const NOT_PRIVILEGED: &str = "this node runs no privileged containers; start its worker with \
                               --allow-privileged, or add single capabilities and devices instead";
+/// Why a toolbox is refused.
+const TRACEABLE: &str = "the task has SYS_PTRACE and no AppArmor profile, so it could reach the node's files \
+                         through a toolbox; use `exec` without `--toolbox`, or drop the capability";
 
 /// Runs containers through shims. Dropping it leaves the containers alone.
 pub struct EmbeddedRuntime {
@@ -154,12 +158,27 @@ impl Inner {
         Ok(entry.clone())
     }
 
+    /// Whether this is a toolbox through which the container that it joins could reach the node's files.
+    fn would_be_traceable(&self, spec: &ContainerSpec) -> bool {
+        let Some(pid) = spec.options.beside else { return false };
+        // A toolbox gets the profile of the container that it joins.
+        let profile = apparmor::of(&spec.options);
+        let entries: Vec<Arc<Entry>> = self.table().values().cloned().collect();
+        entries.iter().any(|entry| {
+            entry.observed().is_some_and(|observed| observed.pid == Some(pid))
+                && apparmor::can_trace_toolbox(&entry.spec.options, profile.as_deref())
+        })
+    }
+
     async fn create(self: Arc<Self>, mut spec: ContainerSpec) -> Result<Created> {
         spec.options.no_new_privileges |= self.config.no_new_privileges;
         let invalid = |source| Error::Invalid { id: spec.id.clone(), source };
         spec.validate().map_err(invalid)?;
         if spec.options.privileged && !self.config.allow_privileged {
             return Err(invalid(InvalidSpec::new("options.privileged", NOT_PRIVILEGED)));
+        }
+        if self.would_be_traceable(&spec) {
+            return Err(invalid(InvalidSpec::new("options.beside", TRACEABLE)));
         }
         // A folder of this id may be left from before; recover knows what to do with it.
         if self.get(&spec.id).is_none() && self.folder(&spec.id).path().exists() {

@@ -14,7 +14,7 @@ pub mod files;
 pub mod fuzzing;
 pub mod protocol;
 
-mod apparmor;
+pub(crate) mod apparmor;
 mod backend;
 pub mod cdi;
 mod checked;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::spec::Options;
+use crate::spec::{Options, capabilities};
 
 /// Comes with the worker's packages.
 const PROFILE: &str = "cluster-container";
@@ -26,6 +26,14 @@ pub fn of(options: &Options) -> Option<String> {
             loaded.lines().any(is_ours).then(|| PROFILE.to_owned())
         }
     }
+}
+
+/// Whether a container with these options and this profile could reach the node's files by tracing a toolbox, which
+/// joins its PID namespace before it has left the node's root directory. A privileged container has that access anyway.
+pub fn can_trace_toolbox(options: &Options, profile: Option<&str>) -> bool {
+    profile.is_none()
+        && !options.privileged
+        && capabilities::of(options, u64::MAX).contains(&"CAP_SYS_PTRACE")
 }
 
 /// Has this process go on under the profile, which programs take on when they are executed: what stands by a program
@@ -56,5 +64,16 @@ mod tests {
         assert_eq!(named("cluster-container (enforce)\n").as_deref(), Some("cluster-container"));
         assert_eq!(named("a b (complain)\n").as_deref(), Some("a b"));
         assert_eq!((named("unconfined\n"), named("")), (None, None));
+    }
+
+    #[test]
+    fn only_a_profile_keeps_sys_ptrace_away_from_a_toolbox() {
+        for name in ["SYS_PTRACE", "cap_sys_ptrace", "ALL"] {
+            let options = Options { cap_add: vec![name.to_owned()], ..Options::default() };
+            assert!(can_trace_toolbox(&options, None), "{name}");
+            assert!(!can_trace_toolbox(&options, Some(PROFILE)), "{name}");
+        }
+        assert!(!can_trace_toolbox(&Options::default(), None));
+        assert!(!can_trace_toolbox(&Options { privileged: true, ..Options::default() }, None));
     }
 }
