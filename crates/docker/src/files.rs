@@ -1,5 +1,7 @@
 //! Secrets and configs. Docker's have one content for ever; of ours it sees the newest version.
 
+mod private;
+
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
@@ -12,6 +14,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::access::Scope;
 use crate::call::Call;
 use crate::error::Error;
 use crate::ids;
@@ -76,10 +79,19 @@ async fn find(kind: FileKind, call: &Call, wanted: &str) -> Result<pb::StoredFil
     crate::find::find(word(kind), wanted, candidates).cloned()
 }
 
+/// Whether the caller may read the content of this config.
+async fn may_read(call: &Call, config: &pb::StoredFile) -> Result<bool, Error> {
+    if call.rights.scope == Scope::Manage {
+        return Ok(true);
+    }
+    let objects = call.objects().await?;
+    Ok(!private::is_private(config, &objects))
+}
+
 /// None: it was removed since it was listed.
 async fn shown(kind: FileKind, call: &Call, file: pb::StoredFile) -> Result<Option<Value>, Error> {
     let mut data = None;
-    if kind == Config {
+    if kind == Config && may_read(call, &file).await? {
         let request = pb::ReadConfigRequest { name: file.name.clone(), version: 0 };
         match call.control.read_config(request).await {
             Err(failure) if failure.code == Code::NotFound => return Ok(None),

@@ -1,0 +1,63 @@
+//! Decides which configs may hold private files, such as keys, and are not shown to sockets with the scope `view`.
+//!
+//! `stack deploy` stores the files of a writable bind mount as configs, because secrets cannot be writable.
+
+use cluster_compose::stack::LABEL;
+use cluster_pb::control::v1::StoredFile;
+use cluster_pb::types::v1::{FileKind, FileUse, Service};
+
+use crate::mirror::Objects;
+
+/// Whether a service gets the config as a writable file that only its owner may read. The mode is known only from the
+/// services, so a stack's config also counts as private before its service is created and after its last use.
+pub(super) fn is_private(config: &StoredFile, objects: &Objects) -> bool {
+    let all = objects.services.values().filter_map(|service| files_of(service)).flatten();
+    let uses: Vec<&FileUse> =
+        all.filter(|file| file.kind() == FileKind::Config && file.name == config.name).collect();
+    if uses.is_empty() {
+        return config.labels.contains_key(LABEL);
+    }
+    uses.iter().any(|file| file.writable && file.mode.is_some_and(|mode| mode & 0o044 == 0))
+}
+
+fn files_of(service: &Service) -> Option<&[FileUse]> {
+    let container = service.spec.as_ref()?.task.as_ref()?.container.as_ref()?;
+    Some(container.options.as_ref()?.files.as_slice())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn owner_only_files_and_unused_configs_of_stacks_are_private() {
+        let file = |name: &str, mode: u32, writable: bool| FileUse {
+            kind: FileKind::Config.into(),
+            name: name.to_owned(),
+            mode: Some(mode),
+            writable,
+            ..FileUse::default()
+        };
+        let mut service = Service::default();
+        let task = service.spec.get_or_insert_default().task.get_or_insert_default();
+        task.container.get_or_insert_default().options.get_or_insert_default().files = vec![
+            file("key", 0o644, true),
+            file("key", 0o600, true),
+            file("page", 0o644, true),
+            file("declared", 0o400, false),
+        ];
+        let mut objects = Objects::default();
+        objects.services.insert("web".to_owned(), Arc::new(service));
+        for (name, private) in
+            [("key", true), ("page", false), ("declared", false), ("unused", true)]
+        {
+            let labels = [(LABEL.to_owned(), "shop".to_owned())].into();
+            let config = StoredFile { name: name.to_owned(), labels, ..StoredFile::default() };
+            assert_eq!(is_private(&config, &objects), private, "{name}");
+        }
+        let outside_stacks = StoredFile { name: "unused".to_owned(), ..StoredFile::default() };
+        assert!(!is_private(&outside_stacks, &objects));
+    }
+}
