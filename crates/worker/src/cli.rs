@@ -242,6 +242,10 @@ pub(crate) struct RunArgs {
     /// --security-opt no-new-privileges.
     #[arg(long, env = "CLUSTER_WORKER_NO_NEW_PRIVILEGES")]
     no_new_privileges: bool,
+    /// Start tasks with the defaults of 0.2.0: a tmpfs has mode 1777, the machine's search domains apply, and an
+    /// image's HEALTHCHECK applies only to services without probes.
+    #[arg(long, env = "CLUSTER_WORKER_LEGACY_DEFAULTS")]
+    legacy_defaults: bool,
     /// Leave the machine's own metrics (node_*) out of /metrics, where node-exporter gives them.
     #[arg(long, env = "CLUSTER_WORKER_NO_NODE_METRICS")]
     no_node_metrics: bool,

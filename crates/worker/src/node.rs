@@ -40,6 +40,8 @@ pub struct Node {
     pub data: DataDir,
     /// Folders of the machine that binds may come from; anything when empty.
     pub allowed_binds: Vec<PathBuf>,
+    /// Whether tasks start with the defaults of 0.2.0 where later releases have others.
+    pub legacy_defaults: bool,
     pub parts: Parts,
     pub health: Health,
     pub announced: Announced,

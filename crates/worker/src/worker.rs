@@ -46,6 +46,8 @@ pub struct Setup {
     pub join: Vec<String>,
     pub description: NodeDescription,
     pub allowed_binds: Vec<PathBuf>,
+    /// Whether tasks start with the defaults of 0.2.0 where later releases have others.
+    pub legacy_defaults: bool,
     pub parts: Parts,
     /// None: this machine serves no routes.
     pub ingress: Option<ingress::Site>,
@@ -78,8 +80,18 @@ pub enum Error {
 
 /// Starts the worker's tasks in `scope`; a failure that ends the worker fires [`Scope::failed`].
 pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
-    let Setup { data, tls, member, join, description, allowed_binds, parts, ingress, node_metrics } =
-        setup;
+    let Setup {
+        data,
+        tls,
+        member,
+        join,
+        description,
+        allowed_binds,
+        legacy_defaults,
+        parts,
+        ingress,
+        node_metrics,
+    } = setup;
     let labels = description.told_labels().map(|(name, value)| (name.clone(), value.clone()));
     let node = Arc::new(Node {
         id: tls.identity().node_id.clone(),
@@ -87,6 +99,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
         boot: member.boot,
         data: data.clone(),
         allowed_binds,
+        legacy_defaults,
         parts,
         health: Health::default(),
         announced: Announced {

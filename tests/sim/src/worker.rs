@@ -183,6 +183,7 @@ impl Program {
             member,
             join: self.managers,
             allowed_binds: Vec::new(),
+            legacy_defaults: false,
             parts: self.parts,
         };
         let worker = worker::start(setup, &scope).await?;

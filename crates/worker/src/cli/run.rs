@@ -243,6 +243,7 @@ async fn begin(
     });
     let setup = Setup {
         allowed_binds: allowed_binds.collect::<Result<_, _>>()?,
+        legacy_defaults: args.legacy_defaults,
         join: args.join.clone(),
         data,
         tls,

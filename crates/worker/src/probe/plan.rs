@@ -7,8 +7,8 @@ use cluster_model::spec::{Check, CheckTimes, Health, Probe};
 
 /// Label with the image's probe, for later starts of the worker: by then the image may be gone.
 pub const LABEL: &str = "cluster.healthcheck";
-/// Label of containers whose image's probe holds beside other probes of the spec. Those that an earlier release
-/// started go on as they began.
+/// Label of containers whose image's probe holds beside other probes of the spec. It is absent if 0.2.0 or a
+/// worker with `--legacy-defaults` started the container.
 pub const BESIDE_LABEL: &str = "cluster.healthcheck.beside";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -104,6 +104,9 @@ pub fn build(
     spec.netns.clone_from(&attached.netns);
     spec.labels = wanted.labels.clone();
     label(&mut spec, assignment, image, HeldData::of(&node.data, assignment));
+    if node.legacy_defaults {
+        spec.labels.remove(plan::BESIDE_LABEL);
+    }
     spec.mounts = own_files(node, assignment, &hostname, attached)?;
     for mount in &wanted.mounts {
         let made = user_mount(node, volumes, secrets, assignment, mount)?;
@@ -116,6 +119,8 @@ pub fn build(
         spec.mounts.push(made);
     }
     spec.mounts.extend(options::tmpfs(&wanted.options));
+    let user = spec.user.as_deref().or(spec.image.user.as_deref());
+    options::default_tmpfs_modes(&mut spec.mounts, user, node.legacy_defaults);
     // Last: they may be inside of what the user mounts.
     let given = secrets::mounts::write(secrets, &node.data, assignment)?;
     spec.mounts.extend(given.mounts);
@@ -242,8 +247,8 @@ fn user_mount(
                     target,
                     size: (*size_bytes > 0).then_some(*size_bytes),
                     mode: None,
-                    // As in Docker; `--tmpfs` has an option for the other way.
-                    options: vec!["noexec".to_owned()],
+                    // Unlike in Docker, execution is allowed, because services stored by 0.2.0 rely on it.
+                    options: Vec::new(),
                 },
             }
         }
@@ -280,7 +285,7 @@ fn own_files(
     let contents = [
         format!("{hostname}\n"),
         names::hosts(hostname, attached, more),
-        names::resolv_conf(hostname, attached, more),
+        names::resolv_conf(hostname, attached, more, node.legacy_defaults),
     ];
     let mut mounts = Vec::new();
     for (name, content) in FILES.into_iter().zip(contents) {

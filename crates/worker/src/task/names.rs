@@ -46,13 +46,21 @@ fn gateway(ip: Ipv4Addr) -> Ipv4Addr {
     getifaddrs().into_iter().flatten().find_map(of_network).unwrap_or(ip)
 }
 
-pub fn resolv_conf(hostname: &str, attached: &Attached, options: &ContainerOptions) -> String {
+pub fn resolv_conf(
+    hostname: &str,
+    attached: &Attached,
+    options: &ContainerOptions,
+    legacy_defaults: bool,
+) -> String {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
     if attached.neighbourhood.is_some() {
+        if legacy_defaults && options.dns_search.is_empty() {
+            return with_machine_search(hostname, &read(MACHINE), options);
+        }
         // The node's resolver asks those that the user named.
         let (search, more) = (&options.dns_search, &options.dns_options);
         return cluster_network::names::resolv_conf(hostname, search, more);
     }
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
     let mut machine = read(MACHINE);
     if options.uses_host_network() && options.dns.is_empty() {
         // All that the machine reaches it reaches too.
@@ -62,6 +70,17 @@ pub fn resolv_conf(hostname: &str, attached: &Attached, options: &ContainerOptio
         machine = read(RESOLVED);
     }
     compose(&machine, options)
+}
+
+/// The file of a task in a cluster network as 0.2.0 wrote it. With `ndots:0`, names of services are tried before the
+/// machine's search domains.
+fn with_machine_search(hostname: &str, machine: &str, options: &ContainerOptions) -> String {
+    let line = values(machine, "search").last().or_else(|| values(machine, "domain").last());
+    let search: Vec<String> =
+        line.unwrap_or_default().split_whitespace().map(str::to_owned).collect();
+    let mut more = vec!["ndots:0".to_owned()];
+    more.extend_from_slice(&options.dns_options);
+    cluster_network::names::resolv_conf(hostname, &search, &more)
 }
 
 fn servers(text: &str) -> impl Iterator<Item = &str> {
@@ -135,6 +154,14 @@ mod tests {
         options.dns_options = text(&["ndots:1", "timeout:2"]);
         let expected = "nameserver 127.0.0.1\nnameserver ::1\noptions ndots:1 timeout:2\n";
         assert_eq!(compose(UBUNTU, &options), expected);
+    }
+
+    #[test]
+    fn legacy_defaults_search_the_machine_s_domains_after_services() {
+        for machine in [UBUNTU, "domain lan\n"] {
+            let text = with_machine_search("web-1", machine, &ContainerOptions::default());
+            assert!(text.ends_with("\nsearch lan\noptions ndots:0\n"), "{text}");
+        }
     }
 
     #[test]

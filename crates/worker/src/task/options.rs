@@ -74,9 +74,47 @@ pub fn tmpfs(wanted: &ContainerOptions) -> impl Iterator<Item = Mount> {
     })
 }
 
+/// Gives a tmpfs the mode 1777, as 0.2.0 always did, if it belongs to root and the container runs as another user.
+/// Otherwise it would inherit the mode of the image's directory, which usually lets only the owner write. A `mode=`
+/// among the mount's options still takes precedence.
+pub fn default_tmpfs_modes(mounts: &mut [Mount], user: Option<&str>, legacy_defaults: bool) {
+    let name = user.and_then(|user| user.split(':').next()).unwrap_or_default();
+    let is_root = matches!(name, "" | "0" | "root");
+    for mount in mounts {
+        let Mount::Tmpfs { mode, options, .. } = mount else { continue };
+        let has_owner =
+            options.iter().any(|option| option.starts_with("uid=") || option.starts_with("gid="));
+        if legacy_defaults || !(is_root || has_owner) {
+            *mode = Some(0o1777);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tmpfs_of_root_is_writable_for_other_users() {
+        for (user, option, legacy_defaults, expected) in [
+            (Some("1000"), "noexec", false, Some(0o1777)),
+            (Some("web:0"), "noexec", false, Some(0o1777)),
+            (Some("1000"), "uid=1000", false, None),
+            (Some("0:1000"), "noexec", false, None),
+            (None, "noexec", false, None),
+            (None, "noexec", true, Some(0o1777)),
+        ] {
+            let mount = |mode: Option<u32>| Mount::Tmpfs {
+                target: "/root".into(),
+                size: None,
+                mode,
+                options: vec![option.to_owned()],
+            };
+            let mut mounts = [mount(None)];
+            default_tmpfs_modes(&mut mounts, user, legacy_defaults);
+            assert_eq!(mounts, [mount(expected)], "{user:?} {option}");
+        }
+    }
 
     fn security(texts: &[&str]) -> Result<Options, Error> {
         let security_opts = texts.iter().map(|text| (*text).to_owned()).collect();

@@ -79,6 +79,7 @@ pub async fn launch(
             Vec::new(),
         ),
         allowed_binds: Vec::new(),
+        legacy_defaults: false,
         parts,
     };
     let worker = worker::start(setup, &scope).await.unwrap();

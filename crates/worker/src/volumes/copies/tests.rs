@@ -115,6 +115,7 @@ impl Worker {
             boot: 1,
             data,
             allowed_binds: Vec::new(),
+            legacy_defaults: false,
             parts: Parts { file_systems, ..simulated::parts(runtime, Arc::default()) },
             health: Default::default(),
             announced: Announced {

@@ -65,6 +65,7 @@ impl Bench {
             boot: 1,
             data: DataDir::new(self.folder.path()),
             allowed_binds: Vec::new(),
+            legacy_defaults: false,
             parts: Parts { file_systems, ..simulated::parts(runtime, Arc::default()) },
             health: Default::default(),
             announced: Announced {
