@@ -97,7 +97,9 @@ fn raw_variables(text: &str) -> impl Iterator<Item = String> {
     lines.filter(|line| !line.starts_with('#') && line.contains('=')).map(str::to_owned)
 }
 
+/// Reads `environment` of the service whose key in the file is `service`.
 pub fn environment(
+    service: &str,
     part: &Part<'_>,
     container: &mut pb::ContainerSpec,
     objects: &Objects<'_>,
@@ -118,6 +120,16 @@ pub fn environment(
         if let Value::Plain(written) = &part.node.value
             && *written != value
         {
+            // 0.2.0 passed unquoted values on as text. A deploy of the same file must not change a password.
+            let pair = format!("{key}={written}");
+            if objects.deployed_env(service).contains(&pair) {
+                notices.push(part.notice(format!(
+                    "`{written}` is kept as text, because the service already has that value; \
+                     put it in quotes, or a new service gets {value}"
+                )));
+                put(&mut container.env, pair);
+                continue;
+            }
             let what = match meaning(written) {
                 Meaning::Number(_) => "the number ",
                 Meaning::Switch(_) | Meaning::Text => "",

@@ -79,6 +79,15 @@ impl<'a> Objects<'a> {
         self.around.volumes.contains(name)
     }
 
+    /// The `KEY=VALUE` pairs that a service of the file has in the cluster; empty if it is not known to exist.
+    pub fn deployed_env(&self, key: &str) -> &[String] {
+        let name = self.service_name(key);
+        let mut specs = self.around.services.iter().filter_map(|service| service.spec.as_ref());
+        let spec = specs.find(|spec| spec.name == name);
+        let container = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref());
+        container.map(|container| container.env.as_slice()).unwrap_or_default()
+    }
+
     /// A mount's path, made relative if it is in the Compose file's folder: `$PWD/data` becomes `data`.
     pub fn relative(&self, path: &str) -> String {
         let inside = || {

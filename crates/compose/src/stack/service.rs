@@ -81,7 +81,9 @@ pub fn read(
         match key {
             "image" | "env_file" | "label_file" | "deploy" | "restart" | "scale" | "networks"
             | "network_mode" | "links" | "volumes_from" => {}
-            "environment" => environment::environment(&part, &mut container, objects, notices)?,
+            "environment" => {
+                environment::environment(&member.key, &part, &mut container, objects, notices)?
+            }
             "ports" => ports(&part, &mut member.spec.ports, notices)?,
             "volumes" => mounts::read(&member.key, &part, &mut container, objects, notices)?,
             "secrets" => secrets::files(FileKind::Secret, &part, &mut container, objects)?,

@@ -1,8 +1,14 @@
 //! What programs get for the values in a file, and in the files that it names.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
+
+use cluster_pb::types::v1 as pb;
 
 use super::{container, said, stack, stack_in};
+use crate::stack::{Surroundings, read};
+use crate::{Outside, Source, load};
 
 #[test]
 fn files_of_variables_use_those_of_the_service() {
@@ -57,6 +63,39 @@ fn numbers_and_switches_arrive_as_with_compose() {
     let told: Vec<&str> = stack.notices.iter().map(|notice| notice.effect.as_str()).collect();
     assert!(told.len() == 3 && told[0].starts_with("`True` is read as true,"), "{told:?}");
     assert!(told[1].starts_with("`0123` is read as the number 83"), "{told:?}");
+}
+
+#[test]
+fn unquoted_value_is_kept_if_the_deployed_service_has_its_text() {
+    let deployed = "services:\n  db: {image: a, environment: [PASSWORD=0123, VERSION=1.1]}\n";
+    let spec = stack(deployed).unwrap().services.remove(0).spec;
+    let services = [pb::Service { spec: Some(spec), ..Default::default() }];
+    let text = "services:
+  db: {image: a, environment: {PASSWORD: 0123, VERSION: 1.10}}
+  new: {image: a, environment: {PASSWORD: 0123}}
+";
+    let source = Source { name: "compose.yaml".into(), text: text.to_owned() };
+    let variables = |_: &str| None::<String>;
+    let outside = Outside { variables: &variables, read: &|_| Err("none".into()) };
+    let around = Surroundings {
+        name: "shop",
+        folder: Path::new("/nonexistent"),
+        variables: &variables,
+        profiles: &[],
+        builds: false,
+        volumes: &BTreeSet::new(),
+        services: &services,
+        prunes: false,
+        knows_routes: true,
+        serves_docker: true,
+    };
+    let stack = read(&load(&[source], &outside).unwrap().root, &around).unwrap();
+    let env = |key: &str| {
+        let member = stack.services.iter().find(|member| member.key == key).unwrap();
+        container(member.spec.clone()).env
+    };
+    assert_eq!(env("db"), ["PASSWORD=0123", "VERSION=1.1"]);
+    assert_eq!(env("new"), ["PASSWORD=83"]);
 }
 
 #[test]
