@@ -56,6 +56,15 @@ pub struct Args {
     #[arg(long)]
     with_registry_auth: bool,
 
+    /// Even with --detach, wait until every service is created or updated, and fail if a dependency fails
+    #[arg(
+        long,
+        env = "CLUSTERCTL_LEGACY_DEFAULTS",
+        hide_env_values = true,
+        value_parser = clap::builder::FalseyValueParser::new()
+    )]
+    wait_queued: bool,
+
     #[command(flatten)]
     dry_run: DryRun,
 

@@ -108,7 +108,7 @@ impl<'a> Deploy<'a> {
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         self.send(open, invocation).await?;
-        if !(self.args.patience.is_detached() && open.is_empty()) {
+        if self.args.wait_queued || !(self.args.patience.is_detached() && open.is_empty()) {
             for member in &self.stack.services {
                 Box::pin(self.follow(member, invocation)).await?;
             }

@@ -111,6 +111,18 @@ fn the_managers_reason_for_giving_up_is_the_deploy_s() {
 }
 
 #[test]
+fn detached_deploy_with_wait_queued_reports_a_failed_change() {
+    let mut lists = 0;
+    let script = watching("running").answer(move |_: &ListQueuedChangesRequest| {
+        lists += 1;
+        let changes = (lists > 1).then(|| queued_app("shop_db failed")).into_iter().collect();
+        Ok(ListQueuedChangesResponse { changes, index: 1 })
+    });
+    let (ran, _manager) = run(script, CHAIN, &["deploy", "--detach", "--wait-queued"]);
+    assert!(ran.code == 1 && ran.err.contains("services.app: shop_db failed"), "{}", ran.err);
+}
+
+#[test]
 fn a_waiting_deploy_ends_when_its_change_is_withdrawn() {
     let script = watching("pending")
         .refuse::<GetServiceRequest, GetServiceResponse>(Failure::not_found("service", "s1"));
