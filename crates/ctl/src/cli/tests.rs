@@ -46,6 +46,23 @@ fn the_command_line_is_sound() {
     Cli::command().debug_assert();
 }
 
+#[test]
+fn one_variable_restores_the_defaults_of_0_2_0() {
+    let cli = Cli::command();
+    for (noun, verb, flag) in [
+        ("stack", "config", "allow-missing"),
+        ("image", "prune", "all"),
+        ("secret", "update", "detach"),
+        ("config", "update", "detach"),
+        ("volume", "ls", "no-usage"),
+    ] {
+        let command = cli.find_subcommand(noun).unwrap().find_subcommand(verb).unwrap();
+        let arg = command.get_arguments().find(|arg| arg.get_long() == Some(flag)).unwrap();
+        let variable = arg.get_env().and_then(|name| name.to_str());
+        assert_eq!(variable, Some("CLUSTERCTL_LEGACY_DEFAULTS"), "{noun} {verb}");
+    }
+}
+
 /// The message and the exit code.
 fn refused(line: &str) -> (String, i32) {
     let error = Cli::parse_words(line.split(' ')).expect_err(line);

@@ -100,7 +100,13 @@ pub struct InspectArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Waits until the services that use it have been updated, as `service update` does; Ctrl-C \
-                        detaches."
+                        detaches.",
+    // 0.2.0 did not wait and refuses `--detach`, so a script that serves both releases needs a variable.
+    mut_arg("detach", |arg| {
+        arg.env("CLUSTERCTL_LEGACY_DEFAULTS")
+            .hide_env_values(true)
+            .value_parser(clap::builder::FalseyValueParser::new())
+    })
 )]
 pub struct UpdateArgs {
     name: String,

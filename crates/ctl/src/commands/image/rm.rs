@@ -25,7 +25,13 @@ pub struct Args {
 #[command(after_help = "Images that tasks or kept revisions of services need are never removed.")]
 pub struct PruneArgs {
     /// Also remove images with a tag; those that were loaded from archives may not exist in any registry
-    #[arg(long, short)]
+    #[arg(
+        long,
+        short,
+        env = "CLUSTERCTL_LEGACY_DEFAULTS",
+        hide_env_values = true,
+        value_parser = clap::builder::FalseyValueParser::new()
+    )]
     all: bool,
 
     /// Only on this node (default: on all ready workers)

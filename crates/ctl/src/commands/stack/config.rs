@@ -3,7 +3,7 @@
 use cluster_client::Error;
 
 use super::compare::check;
-use super::files::{Files, refuse_missing};
+use super::files::{Files, refuse_missing, warn_of_missing};
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
@@ -20,6 +20,15 @@ pub struct Args {
     #[arg(long)]
     build: bool,
 
+    /// Only warn about what a deploy needs and this machine lacks, such as the file of a secret
+    #[arg(
+        long,
+        env = "CLUSTERCTL_LEGACY_DEFAULTS",
+        hide_env_values = true,
+        value_parser = clap::builder::FalseyValueParser::new()
+    )]
+    allow_missing: bool,
+
     /// Print only errors and notices
     #[arg(long, short)]
     quiet: bool,
@@ -32,6 +41,10 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     check(&stack)?;
     if !args.quiet {
         invocation.printer.raw(cluster_compose::emit(&project.whole(&stack)).as_bytes())?;
+    }
+    if args.allow_missing {
+        warn_of_missing(&stack.missing, invocation);
+        return Ok(());
     }
     refuse_missing(&stack.missing)
 }

@@ -222,6 +222,13 @@ fn a_port_that_two_services_publish_is_refused_without_a_cluster() {
     assert!(ran.code == 1 && ran.err.contains("service `shop_web` has this port"), "{}", ran.err);
 }
 
+#[test]
+fn config_with_allow_missing_only_warns_about_a_missing_file() {
+    let text = format!("{WEB}    secrets: [key]\nsecrets: {{key: {{file: ./absent}}}}\n");
+    let (ran, _manager) = run(Script::default(), &text, &["config", "--allow-missing"]);
+    assert!(ran.code == 0 && ran.err.contains("`stack deploy` refuses this"), "{}", ran.err);
+}
+
 /// As with `docker compose config`.
 #[test]
 fn what_profiles_leave_out_is_not_printed() {

@@ -18,6 +18,15 @@ pub struct LsArgs {
     #[arg(long)]
     unused: bool,
 
+    /// Omit the column USED from the table
+    #[arg(
+        long,
+        env = "CLUSTERCTL_LEGACY_DEFAULTS",
+        hide_env_values = true,
+        value_parser = clap::builder::FalseyValueParser::new()
+    )]
+    no_usage: bool,
+
     #[command(flatten)]
     show: Show,
 }
@@ -119,14 +128,21 @@ pub async fn list(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Erro
             || volume.parts.iter().any(PartView::has_met_backups)
     };
     let columns = header.len() - if volumes.iter().any(is_protected) { 0 } else { 2 };
-    let mut table = Table::of(header.map(str::to_owned)[..columns].to_vec());
+    let shown = |row: [String; 7]| -> Vec<String> {
+        let cells = header.into_iter().zip(row).take(columns);
+        cells
+            .filter(|(title, _)| !args.no_usage || *title != "USED")
+            .map(|(_, cell)| cell)
+            .collect()
+    };
+    let mut table = Table::of(shown(header.map(str::to_owned)));
     for volume in volumes {
         let services = volume.services.join(" ");
         if volume.parts.is_empty() {
             let state = if volume.options.is_empty() { "no data yet" } else { "mounted" };
             let none = || "-".to_owned();
             let row = [volume.name, none(), state.to_owned(), none(), services, none(), none()];
-            table.push(row[..columns].to_vec());
+            table.push(shown(row));
             continue;
         }
         for part in volume.parts {
@@ -136,7 +152,7 @@ pub async fn list(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Erro
             let (second, backup) = (part.second(&volume.protection), part.last_backup(now_ms));
             let node = if part.lost { "-".to_owned() } else { part.node };
             let row = [name, node, state, used, services.clone(), second, backup];
-            table.push(row[..columns].to_vec());
+            table.push(shown(row));
         }
     }
     printer.table(&table)

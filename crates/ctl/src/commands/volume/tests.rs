@@ -28,6 +28,9 @@ fn volumes_are_listed_with_where_their_data_is() {
     let (ran, _manager) = run(volumes(part()), &["volume", "ls"]);
     let row: Vec<&str> = ran.out.lines().nth(1).unwrap_or_default().split_whitespace().collect();
     assert_eq!(row, ["db/1", "worker-2", "in", "use", "-", "postgres"], "{} {}", ran.out, ran.err);
+    let (ran, _manager) = run(volumes(part()), &["volume", "ls", "--no-usage"]);
+    let cells = ran.out.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_eq!(cells, "VOLUME NODE STATE SERVICES db/1 worker-2 in use postgres");
     let (ran, _manager) = run(volumes(part()), &["volume", "ls", "--unused", "-q"]);
     assert_eq!((ran.code, ran.out.as_str()), (0, ""));
     let (ran, _manager) = run(volumes(part()), &["volume", "inspect", "web"]);
