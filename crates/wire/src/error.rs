@@ -71,7 +71,7 @@ codes! {
     Removed = "E0205", PermissionDenied, false, "this node was removed from the cluster; join again with an empty data folder";
     CaNotNow = "E0206", FailedPrecondition, false, "`clusterctl cluster ca info` shows where the change of the CA stands";
     NotLocked = "E0207", FailedPrecondition, false, "`clusterctl cluster autolock on` locks the managers";
-    TooLate = "E0208", PermissionDenied, false, "remove the node and join again with an empty data folder and a token";
+    TooLate = "E0208", PermissionDenied, false, "keep the data folder, because it holds the node's volumes: move it aside, remove the node, join again with an empty data folder and a token, and import the data with `clusterctl volume create --from`";
     Revoked = "E0209", PermissionDenied, false, "ask another administrator for a new context (`clusterctl context create`), or import a manager's admin.json";
     NoLeader = "E0301", Unavailable, true, "the managers have no leader: more than half of them must run and reach each other";
     UnknownOutcome = "E0302", DeadlineExceeded, false, "the change may or may not have happened; look before repeating it";
@@ -230,6 +230,12 @@ mod tests {
         let codes =
             Code::ALL.iter().map(|code| (code.as_str().to_owned(), format!("{:?}", code.grpc())));
         assert_eq!(sections.collect::<Vec<_>>(), codes.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn expired_worker_is_told_to_keep_its_volumes() {
+        let hint = Code::TooLate.hint();
+        assert!(hint.contains("keep the data folder") && hint.contains("volume create --from"));
     }
 
     #[test]
