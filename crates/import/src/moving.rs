@@ -3,9 +3,10 @@
 //! *Flow.* [`instances`] says where each container runs and what it has mounted. [`additions`] and [`data`] compare that
 //! with the stack, and decide what the Compose files lack and which folder becomes which volume. [`specs`] stops and
 //! restores services of a Swarm, and [`progress`] is the file that lets a move go on after a kill. [`helper`] packs the
-//! running program as an image, in which it reads secrets and runs [`mirror`].
+//! running program as an image, in which it reads secrets and runs [`changes`] and [`mirror`].
 
 pub mod additions;
+pub mod changes;
 pub mod data;
 pub mod helper;
 pub mod instances;

@@ -316,8 +316,18 @@ fn a_project_returns_by_itself_from_a_move_that_fails_and_later_with_its_changed
     let processes = cluster.lab().processes("worker-1").expect("the machine's processes");
     let server = processes.iter().find(|process| process.argv == ["/web"]).expect("the server");
     fs::remove_file(format!("/proc/{}/root/data/large", server.pid)).expect("it was copied");
+
+    // The user's later work in the folder is not overwritten without consent.
+    let notes = data.join("notes.txt");
+    fs::write(&notes, "written after the move").expect("a file");
+    let said = import(docker, 1, &back);
+    assert!(said.contains("data/notes.txt") && said.contains("--overwrite-changes"), "{said}");
+    assert!(notes.exists() && !said.contains("step 1"), "{said}");
+    assert_eq!(cluster.running("wiki_web").len(), 1);
+
     let begun = Instant::now();
-    import(docker, 0, &back);
+    import(docker, 0, &["wiki", "--back", "--overwrite-changes"]);
+    assert!(!notes.exists());
     let took = begun.elapsed();
     eprintln!("--back took {took:.2?}; the port was closed for {:.2?}", counter.goes_on(begun));
     assert_eq!(state(), "true always");

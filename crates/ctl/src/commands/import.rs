@@ -47,6 +47,10 @@ pub struct Args {
     #[arg(long, requires = "back", conflicts_with = "go")]
     keep_old_data: bool,
 
+    /// With --back: also overwrite or delete files that were changed in Docker's folders after the move
+    #[arg(long, requires = "back", conflicts_with_all = ["go", "keep_old_data"])]
+    overwrite_changes: bool,
+
     #[command(flatten)]
     moving: moving::Flags,
 

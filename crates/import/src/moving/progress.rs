@@ -7,6 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use cluster_client::Error;
 use serde::de::DeserializeOwned;
@@ -37,6 +38,28 @@ pub struct Progress {
     pub deploy: Vec<String>,
     /// A further file for the move alone, with the digests of the images that ran.
     pub digests: Option<PathBuf>,
+    /// When the last copy into the cluster ended, in milliseconds since the epoch. Release 0.3.0 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copied_at_ms: Option<u64>,
+}
+
+impl Progress {
+    /// The time after which changes to Docker's folders are missing from the cluster. If it was not recorded, the
+    /// time of the last write to this file in `folder` is used.
+    pub fn copy_time_ms(&self, folder: &Path) -> Result<u64, Error> {
+        if let Some(time) = self.copied_at_ms {
+            return Ok(time);
+        }
+        let path = folder.join(<Self as Stored>::NAME);
+        let modified = fs::metadata(&path).and_then(|metadata| metadata.modified());
+        modified.map(unix_ms).map_err(failed("reading", &path))
+    }
+}
+
+/// Converts a time to milliseconds since the epoch.
+pub fn unix_ms(time: SystemTime) -> u64 {
+    let elapsed = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

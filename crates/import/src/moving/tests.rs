@@ -258,6 +258,9 @@ fn the_files_of_a_move_are_read_or_refused() {
     std::fs::write(folder.join("move.partial"), &PROGRESS[..20]).unwrap();
     let progress = Progress::read(folder).unwrap().unwrap();
     assert_eq!(progress.phase, Phase::CopyingBack);
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(7)).unwrap();
+    assert_eq!(progress.copy_time_ms(folder).unwrap(), 7000);
     progress.write(folder).unwrap();
     let parsed = |text: &str| serde_json::from_str::<Value>(text).unwrap();
     assert_eq!(parsed(&std::fs::read_to_string(&path).unwrap()), parsed(PROGRESS));

@@ -109,12 +109,17 @@ async fn check(
     if let Some(member) = docker::running(it, progress).await?.first() {
         let message = format!("{member} runs on Docker, and its data would be overwritten");
         return Err(Error::refused(message).hint(
-            "stop it there to get the cluster's data, or keep Docker's with --keep-old-data",
+            "stop it there and add --overwrite-changes to get the cluster's data, or keep Docker's with --keep-old-data",
         ));
     }
     docker::refuse_other_writers(it, &progress.members, &progress.folders).await?;
     let present = Present::read(&mut it.client, false).await?;
     volumes::refuse_unfit(&present, it.name, &progress.folders)?;
     Box::pin(images::load_helper(it, &progress.folders)).await?;
-    Box::pin(errands::reach(it, &progress.folders)).await
+    // An interrupted copy has changed files itself, and the check was made before it began.
+    let since_ms = match it.args.overwrite_changes || progress.phase == Phase::CopyingBack {
+        true => None,
+        false => Some(progress.copy_time_ms(&it.folder)?),
+    };
+    Box::pin(errands::check_folders(it, &progress.folders, since_ms)).await
 }

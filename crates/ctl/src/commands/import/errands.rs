@@ -19,7 +19,7 @@ use cluster_pb::types::v1::service_spec::Mode;
 use tokio::io::AsyncReadExt as _;
 
 use super::checks::Plan;
-use super::helper::{MIRROR, WORD};
+use super::helper::{CHANGED, CHANGED_MAX, MIRROR, WORD};
 use super::moving::{Move, Wait};
 use crate::commands::exec::streams::Streams;
 use crate::commands::run::is_over;
@@ -122,15 +122,53 @@ fn on(node: &str) -> String {
     format!("node.hostname=={node}")
 }
 
-/// Refuses if a folder of Docker is gone, or cannot be mounted.
-pub async fn reach(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
-    let job = |folder: &Folder| {
-        (format!("{} cannot be written", folder.place()), copier(it, folder, false))
-    };
-    let jobs = folders.iter().map(job).collect();
-    let done = start(it, Mode::ReplicatedJob, jobs).await;
+/// Refuses if a folder of Docker is gone, cannot be mounted, or has files that changed after `since_ms`.
+pub async fn check_folders(
+    it: &mut Move<'_>,
+    folders: &[Folder],
+    since_ms: Option<u64>,
+) -> Result<(), Error> {
+    let done = Box::pin(run_checks(it, folders, since_ms)).await;
     let swept = sweep(it).await;
     done.and(swept)
+}
+
+async fn run_checks(
+    it: &mut Move<'_>,
+    folders: &[Folder],
+    since_ms: Option<u64>,
+) -> Result<(), Error> {
+    let since = since_ms.unwrap_or_default().to_string();
+    let job = |folder: &Folder| {
+        let task = helper_task(it, folder, [WORD, CHANGED, "/to", since.as_str()], false);
+        (format!("{} cannot be written", folder.place()), task)
+    };
+    let jobs = folders.iter().map(job).collect();
+    let services = start(it, Mode::ReplicatedJob, jobs).await?;
+    if since_ms.is_none() {
+        return Ok(());
+    }
+    let mut causes = Vec::new();
+    for (folder, service) in folders.iter().zip(services) {
+        let place = folder.place();
+        let changed = ask(it, service).await.map_err(|error| Error {
+            message: format!("looking for changed files in {place}: {error}"),
+            ..error
+        })?;
+        causes.extend(changed.lines().map(|path| format!("{place}/{path}")));
+        if changed.lines().count() >= CHANGED_MAX {
+            causes.push(format!("{place} may have more changed files"));
+        }
+    }
+    if causes.is_empty() {
+        return Ok(());
+    }
+    let message = "going back would overwrite or delete files that were changed after the move";
+    let back = it.command("--back");
+    Err(Error { causes, ..Error::refused(message) }.hint(format!(
+        "copy the ones that you need to another folder, then run `{back} --overwrite-changes`; \
+         `{back} --keep-old-data` keeps them, but does not copy the cluster's data back"
+    )))
 }
 
 /// Makes each folder equal to its volume, which is on the same node.
@@ -143,7 +181,9 @@ pub async fn mirror(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> 
 async fn run_copiers(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
     let failure =
         |folder: &Folder| format!("volume {} was not copied to {}", folder.volume, folder.place());
-    let jobs = folders.iter().map(|folder| (failure(folder), copier(it, folder, true))).collect();
+    let args = [WORD, MIRROR, "/from", "/to"];
+    let job = |folder: &Folder| (failure(folder), helper_task(it, folder, args, true));
+    let jobs = folders.iter().map(job).collect();
     let services = start(it, Mode::ReplicatedJob, jobs).await?;
     for (folder, service) in folders.iter().zip(services) {
         let said = ask(it, service).await.map_err(|error| {
@@ -155,7 +195,8 @@ async fn run_copiers(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error>
     Ok(())
 }
 
-fn copier(it: &Move<'_>, folder: &Folder, with_volume: bool) -> pb::TaskSpec {
+/// A task that runs this program with Docker's folder at `/to` and, if requested, the volume at `/from`.
+fn helper_task(it: &Move<'_>, folder: &Folder, args: [&str; 4], with_volume: bool) -> pb::TaskSpec {
     let mount = |kind: Kind, source: &str, target: &str| pb::Mount {
         kind: kind.into(),
         source: source.to_owned(),
@@ -170,7 +211,7 @@ fn copier(it: &Move<'_>, folder: &Folder, with_volume: bool) -> pb::TaskSpec {
     let old = mount(Kind::Bind, &folder.path, "/to");
     let container = pb::ContainerSpec {
         image: helper::name(it.name),
-        args: [WORD, MIRROR, "/from", "/to"].map(str::to_owned).into(),
+        args: args.map(str::to_owned).into(),
         mounts: std::iter::once(old).chain(with_volume.then_some(volume)).collect(),
         ..Default::default()
     };

@@ -3,10 +3,10 @@
 //! The first three leave the application on Docker as it is, and are planned anew by each run; they skip what the
 //! cluster has already. The last two follow the file that the third ends with.
 
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use cluster_client::{Error, Exit};
-use cluster_import::moving::progress::{Phase, Progress};
+use cluster_import::moving::progress::{Phase, Progress, unix_ms};
 
 use super::checks::{self, Plan};
 use super::moving::{Move, line, since};
@@ -110,6 +110,7 @@ async fn prepare(it: &mut Move<'_>) -> Result<Progress, Error> {
         members: plan.application.members,
         deploy: plan.deploy,
         digests: plan.digests,
+        copied_at_ms: None,
     };
     it.enter(&mut progress, Phase::Stopping)?;
     Ok(progress)
@@ -139,6 +140,7 @@ async fn switch(it: &mut Move<'_>, progress: &mut Progress) -> Result<(), Error>
     it.say(format!("step 5 of 5: the rest of the data, and starting {} here", it.name));
     if progress.phase == Phase::Finishing {
         volumes::finish(it, &progress.folders).await?;
+        progress.copied_at_ms = Some(unix_ms(SystemTime::now()));
         it.enter(progress, Phase::Starting)?;
     }
     let mut words = progress.deploy.clone();

@@ -5,8 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster_client::Error;
+use cluster_import::moving::changes::changed_since;
 use cluster_import::moving::mirror::mirror;
 use cluster_import::moving::progress::failed;
+use cluster_input::quote::one_line;
 
 use crate::output::Printer;
 use crate::text::bytes;
@@ -18,6 +20,10 @@ pub const WAIT: &str = "wait";
 pub const PRINT: &str = "print";
 /// `FROM TO`
 pub const MIRROR: &str = "mirror";
+/// `FOLDER MILLISECONDS`: prints a line for each path that changed after that time.
+pub const CHANGED: &str = "changed";
+/// The maximum number of paths that [`CHANGED`] prints.
+pub const CHANGED_MAX: usize = 20;
 /// If the move is killed, its secrets leave this container's memory after so long.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
@@ -37,6 +43,7 @@ pub fn hidden_main() -> Option<i32> {
             let (size, files, removed) = (bytes(done.bytes), done.files, done.removed);
             printer.data(&format!("{size} written in {files} files, {removed} removed"))
         }),
+        [CHANGED, folder, since_ms] => print_changed(Path::new(folder), since_ms, &mut printer),
         _ => Err(Error::usage("only `clusterctl import docker` runs this")),
     };
     Some(done.map_or_else(
@@ -46,6 +53,14 @@ pub fn hidden_main() -> Option<i32> {
         },
         |()| 0,
     ))
+}
+
+fn print_changed(folder: &Path, since_ms: &str, printer: &mut Printer) -> Result<(), Error> {
+    let since_ms = since_ms.parse::<u64>().map_err(|error| Error::caused(&error))?;
+    for path in changed_since(folder, since_ms, CHANGED_MAX)? {
+        printer.data(&one_line(&path.display().to_string()))?;
+    }
+    Ok(())
 }
 
 fn print(file: &Path) -> io::Result<()> {

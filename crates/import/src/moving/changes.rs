@@ -1,0 +1,72 @@
+//! Finds files that were changed in one of Docker's folders after a move, which `--back` would overwrite or delete.
+
+use std::collections::VecDeque;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use cluster_client::Error;
+
+use super::progress::failed;
+
+/// Returns up to `limit` paths, relative to `root`, that changed after `since_ms`. The outermost ones come first.
+pub fn changed_since(root: &Path, since_ms: u64, limit: usize) -> Result<Vec<PathBuf>, Error> {
+    let mut changed = Vec::new();
+    let mut folders = VecDeque::from([PathBuf::new()]);
+    while let Some(folder) = folders.pop_front() {
+        let absolute = root.join(&folder);
+        let entries = fs::read_dir(&absolute).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let mut entries = entries.map_err(failed("reading", &absolute))?;
+        entries.sort_by_key(fs::DirEntry::file_name);
+        for entry in entries {
+            // This does not follow symbolic links.
+            let metadata = entry.metadata().map_err(failed("reading", &entry.path()))?;
+            let path = folder.join(entry.file_name());
+            if change_time_ms(&metadata) > since_ms {
+                changed.push(path.clone());
+                if changed.len() >= limit {
+                    return Ok(changed);
+                }
+            }
+            if metadata.is_dir() {
+                folders.push_back(path);
+            }
+        }
+    }
+    Ok(changed)
+}
+
+/// The inode's change time. Unlike the modification time, it also advances with `mv`, `cp -p` and `tar -x`.
+fn change_time_ms(metadata: &Metadata) -> u64 {
+    u64::try_from(metadata.ctime() * 1000 + metadata.ctime_nsec() / 1_000_000).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edited_and_added_files_are_found_whatever_their_modification_time() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        let time = |name: &str| change_time_ms(&fs::metadata(root.join(name)).unwrap());
+        fs::create_dir(root.join(".git")).unwrap();
+        for name in [".git/HEAD", "compose.yaml", "untouched"] {
+            fs::write(root.join(name), "old").unwrap();
+        }
+        let moved = time("untouched");
+        assert!(changed_since(root, moved, 10).unwrap().is_empty());
+
+        // The file system's clock advances in ticks.
+        while time("compose.yaml") <= moved {
+            fs::write(root.join("compose.yaml"), "new").unwrap();
+        }
+        fs::write(root.join(".git/HEAD"), "new").unwrap();
+        let notes = fs::File::create(root.join("notes.txt")).unwrap();
+        notes.set_modified(std::time::UNIX_EPOCH).unwrap();
+        let expected = ["compose.yaml", "notes.txt", ".git/HEAD"].map(PathBuf::from);
+        assert_eq!(changed_since(root, moved, 10).unwrap(), expected);
+        assert_eq!(changed_since(root, moved, 2).unwrap(), expected[..2]);
+    }
+}
