@@ -11,6 +11,7 @@ pub mod data;
 pub mod helper;
 pub mod instances;
 pub mod mirror;
+pub mod order;
 pub mod progress;
 pub mod specs;
 #[cfg(test)]

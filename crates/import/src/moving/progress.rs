@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::data::Folder;
+use super::order::Dependencies;
 use crate::{Kind, Member};
 
 const VERSION: u64 = 1;
@@ -32,6 +33,9 @@ pub struct Progress {
     /// The Swarm's node that has the anonymous volumes.
     pub node_id: String,
     pub folders: Vec<Folder>,
+    /// The dependencies between its services. Release 0.3.0 did not record them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub depends_on: Dependencies,
     /// The names of its services in the cluster.
     pub services: Vec<String>,
     /// What `stack deploy` is given, also later by the user.

@@ -14,7 +14,7 @@ use super::additions::additions;
 use super::data::{self, Anonymous, Sides, Wanted};
 use super::instances::{Around, Machine, Worker, instances};
 use super::progress::{Copies, Lock, Phase, Progress, Stored as _};
-use super::{helper, specs};
+use super::{helper, order, specs};
 use crate::{Application, Kind, Member};
 
 /// As `--go` reads them: as if the folders beside them were imported.
@@ -239,6 +239,33 @@ fn a_service_is_stopped_and_comes_back_with_its_ports_and_data() {
         "Placement": { "Constraints": ["node.id==A"] },
     });
     assert_eq!(restored["TaskTemplate"], task);
+}
+
+#[test]
+fn a_service_stops_before_the_services_that_it_depends_on() {
+    let labelled =
+        |on: &str| json!({ "Config": { "Labels": { "com.docker.compose.depends_on": on } } });
+    let members = vec![
+        ("app", labelled("db:service_healthy:false,gone:service_started:false"), vec![]),
+        ("db", labelled(""), vec![]),
+        ("other", json!({}), vec![]),
+        ("proxy", json!({}), vec![]),
+    ];
+    let project = application(Kind::Project, members);
+    // Only the file has this dependency, as with Compose 1.
+    let groups = |service: &str, on: &str| {
+        let file = format!(
+            "services:\n  {on}:\n    image: web:1\n  {service}:\n    image: web:1\n    depends_on: [{on}]\n"
+        );
+        let declared = order::dependencies(&stack_in(Path::new("/none"), &[file.as_str()]));
+        let keys = |group: Vec<&Member>| {
+            group.iter().map(|member| member.key.clone()).collect::<Vec<_>>().join(" ")
+        };
+        order::stop_order(&project.members, &declared).into_iter().map(keys).collect::<Vec<_>>()
+    };
+    assert_eq!(groups("proxy", "app"), ["other proxy", "app", "db"]);
+    // The members of a cycle stop together.
+    assert_eq!(groups("db", "app"), ["other proxy", "app db"]);
 }
 
 /// As version 1 is written. It stays readable.

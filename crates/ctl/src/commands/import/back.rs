@@ -3,7 +3,9 @@
 use std::time::Instant;
 
 use cluster_client::Error;
+use cluster_import::moving::order::stop_order;
 use cluster_import::moving::progress::{Phase, Progress, Stored as _};
+use cluster_pb::control::v1::RemoveServiceRequest;
 
 use super::moving::{Move, since};
 use super::{docker, errands, files, images, volumes};
@@ -71,6 +73,7 @@ async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> R
             it.enter(progress, Phase::Leaving)?;
         }
         volumes::tell_of_others(it, progress).await?;
+        Box::pin(remove_dependents(it, progress)).await?;
         importing::remove(name, &mut it.client, it.invocation).await?;
         errands::await_end(it, |service| progress.services.iter().any(|own| own == service))
             .await?;
@@ -89,6 +92,28 @@ async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> R
     }
     it.say(format!("step 3 of 3: starting {name} on Docker"));
     docker::restore(it, progress).await
+}
+
+/// Removes the services that depend on others and waits for their tasks, so that they can hand over their last writes.
+async fn remove_dependents(it: &mut Move<'_>, progress: &Progress) -> Result<(), Error> {
+    let stack = it.name;
+    let mut groups = stop_order(&progress.members, &progress.depends_on);
+    // The last group is removed with the stack.
+    groups.pop();
+    for group in groups {
+        let names: Vec<String> =
+            group.iter().map(|member| format!("{stack}_{}", member.key)).collect();
+        let is_in_group = |name: &str| names.iter().any(|known| known == name);
+        for service in it.client.all_services(false).await? {
+            if is_of(&service, stack) && is_in_group(name_of(&service)) {
+                let request = RemoveServiceRequest { service: service.id.clone(), version: None };
+                it.client.remove_service(request).await?;
+                it.say(format!("service {} is removed", name_of(&service)));
+            }
+        }
+        errands::await_end(it, is_in_group).await?;
+    }
+    Ok(())
 }
 
 /// All that can be found out while the application still runs here.

@@ -7,6 +7,7 @@ use cluster_client::Error;
 use cluster_import::Member;
 use cluster_import::engine::{Engine, escaped};
 use cluster_import::moving::data::{Anonymous, Folder};
+use cluster_import::moving::order::stop_order;
 use cluster_import::moving::progress::Progress;
 use cluster_import::moving::{LABEL, items, specs, text};
 use futures::future::join_all;
@@ -38,7 +39,8 @@ fn time_to_stop(it: &Move<'_>, progress: &Progress) -> Duration {
     it.patience() + progress.members.iter().map(grace).max().unwrap_or(GRACE)
 }
 
-/// Returns when none of its containers runs. All stop at once, since the application is away until the last has.
+/// Returns when none of its containers runs. A service stops before those that it depends on, so that
+/// it can hand over its last writes.
 pub async fn stop(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
     let bound = time_to_stop(it, progress);
     let docker = &it.docker.waiting(bound);
@@ -55,10 +57,20 @@ pub async fn stop(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
             Ok(())
         }
     };
-    join_all(progress.members.iter().map(stop)).await.into_iter().collect::<Result<(), Error>>()?;
-    let wait = Wait::at_most(bound);
-    while let Some(member) = running(it, progress).await?.first() {
-        wait.more(|| format!("{member} still runs on Docker")).await?;
+    let mut stopped: Vec<&str> = Vec::new();
+    for group in stop_order(&progress.members, &progress.depends_on) {
+        stopped.extend(group.iter().copied().map(|member| member.name.as_str()));
+        let mut stops = Vec::new();
+        for member in group {
+            stops.push(stop(member));
+        }
+        join_all(stops).await.into_iter().collect::<Result<(), Error>>()?;
+        let wait = Wait::at_most(bound);
+        loop {
+            let names = running(it, progress).await?;
+            let Some(member) = names.iter().find(|name| stopped.contains(name)) else { break };
+            wait.more(|| format!("{member} still runs on Docker")).await?;
+        }
     }
     Ok(())
 }
@@ -138,10 +150,16 @@ pub async fn restore(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
         }
         Ok(())
     };
-    join_all(progress.members.iter().map(restore))
-        .await
-        .into_iter()
-        .collect::<Result<(), Error>>()?;
+    // Dependencies start first. A member that fails does not keep the others from starting.
+    let mut results = Vec::new();
+    for group in stop_order(&progress.members, &progress.depends_on).into_iter().rev() {
+        let mut starts = Vec::new();
+        for member in group {
+            starts.push(restore(member));
+        }
+        results.extend(join_all(starts).await);
+    }
+    results.into_iter().collect::<Result<(), Error>>()?;
     for volume in anonymous(progress) {
         remove(docker, &format!("/containers/{}", holder(volume))).await?;
     }

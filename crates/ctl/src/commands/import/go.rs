@@ -6,6 +6,7 @@
 use std::time::{Instant, SystemTime};
 
 use cluster_client::{Error, Exit};
+use cluster_import::moving::order;
 use cluster_import::moving::progress::{Phase, Progress, unix_ms};
 
 use super::checks::{self, Plan};
@@ -107,6 +108,7 @@ async fn prepare(it: &mut Move<'_>) -> Result<Progress, Error> {
         node_id: cluster_import::moving::text(&it.info["Swarm"]["NodeID"]).to_owned(),
         folders: plan.folders().cloned().collect(),
         services: plan.stack.services.iter().map(|member| member.spec.name.clone()).collect(),
+        depends_on: order::dependencies(&plan.stack),
         members: plan.application.members,
         deploy: plan.deploy,
         digests: plan.digests,

@@ -1,0 +1,49 @@
+//! The order in which an application stops: as in Compose, a service stops before the services that it depends on.
+
+use std::collections::BTreeMap;
+
+use cluster_compose::stack::Stack;
+
+use super::text;
+use crate::Member;
+
+/// The keys of the services that each service depends on, by its own key.
+pub type Dependencies = BTreeMap<String, Vec<String>>;
+
+/// Returns the dependencies that the Compose files declare. Compose 1 does not record them in labels.
+pub fn dependencies(stack: &Stack) -> Dependencies {
+    let mut all = Dependencies::new();
+    for service in &stack.services {
+        for dependency in &service.after {
+            all.entry(service.key.clone()).or_default().push(dependency.on.clone());
+        }
+    }
+    all
+}
+
+/// Divides the members into groups that stop one after another. The members of one group can stop concurrently.
+pub fn stop_order<'a>(members: &'a [Member], declared: &Dependencies) -> Vec<Vec<&'a Member>> {
+    let mut groups = Vec::new();
+    let mut remaining: Vec<&Member> = members.iter().collect();
+    while !remaining.is_empty() {
+        let (needed, free): (Vec<&Member>, Vec<&Member>) =
+            remaining.iter().copied().partition(|member| {
+                remaining.iter().any(|other| depends_on(other, &member.key, declared))
+            });
+        if free.is_empty() {
+            // The labels and the files contradict each other, so the rest has no order.
+            groups.push(needed);
+            break;
+        }
+        groups.push(free);
+        remaining = needed;
+    }
+    groups
+}
+
+fn depends_on(member: &Member, key: &str, declared: &Dependencies) -> bool {
+    // The label has the form `db:service_healthy:false,cache:service_started:false`.
+    let label = text(&member.json["Config"]["Labels"]["com.docker.compose.depends_on"]);
+    label.split(',').any(|entry| entry.split(':').next() == Some(key))
+        || declared.get(&member.key).is_some_and(|keys| keys.iter().any(|known| known == key))
+}
