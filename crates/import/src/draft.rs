@@ -93,6 +93,13 @@ impl Remark {
     pub fn blocking(path: &[&str], text: impl Into<String>) -> Self {
         Self { blocks: true, ..Self::new(Weight::NeedsYou, path, text) }
     }
+
+    /// The note on an object of the application that no service uses. `section` is one of [`SECTIONS`].
+    pub fn unused(section: &str, name: &str) -> Self {
+        let kind = section.trim_end_matches('s');
+        let text = format!("no service uses {kind} {name}, so it stays on Docker");
+        Self::new(Weight::Note, &[section], text)
+    }
 }
 
 /// What the parts of a draft share.
@@ -177,9 +184,7 @@ impl Writer<'_> {
                 let is_used =
                     self.sections.get(section).is_some_and(|it| it.keys.contains_key(name));
                 if self.owns(&object["Labels"]) && !is_used {
-                    let kind = section.trim_end_matches('s');
-                    let text = format!("no service uses {kind} {name}, so it stays on Docker");
-                    self.remarks.push(Remark::new(Weight::Note, &[section], text));
+                    self.remarks.push(Remark::unused(section, name));
                 }
             }
         }

@@ -25,6 +25,7 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod unmounted;
 
 pub use application::{Application, Finding, Holder, Image, Kind, Member, Object, Volume, Weight};
 pub use draft::Draft;

@@ -11,7 +11,7 @@ use crate::draft::Remark;
 use crate::drift::{self, Side};
 use crate::files::Origin;
 use crate::tree::{block, nearest};
-use crate::{Application, Draft, Finding, Snapshot, Weight, neighbours};
+use crate::{Application, Draft, Finding, Snapshot, Weight, neighbours, unmounted};
 
 const REFUSALS_MAX: usize = 200;
 
@@ -67,6 +67,9 @@ impl Review<'_> {
                 let drift = drift::remarks(application, self.docker, running, files);
                 has_drifted = drift.iter().any(|it| it.text.contains(drift::DIFFERS));
                 remarks.extend(drift);
+            }
+            if is_project {
+                unmounted::add_volumes(application, self.docker, root, stack, &mut remarks);
             }
         }
         // Compose may have had them from a shell, and an empty password or path must not move in.

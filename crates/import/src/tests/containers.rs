@@ -1,12 +1,15 @@
 //! Single containers and Compose projects.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{container, deployed, docker, finding, import, merged, without_effect};
+use super::{container, deployed, docker, finding, import, merged, read, tree_of, without_effect};
 use crate::Snapshot;
+use crate::moving::data::{self, Sides};
+use crate::moving::instances::Worker;
 
 /// The sample has each field of the API up to 1.51, and some that none has.
 #[test]
@@ -146,6 +149,49 @@ fn a_project_keeps_its_files_and_is_compared_with_them() {
     assert!(finding(&blog, "blog-gone-1 is in no file").0.blocks);
     assert!(finding(&blog, "OF_A_SHELL is not set").0.blocks);
     assert_eq!(blog.findings.len(), 5, "{:#?}", blog.findings);
+}
+
+#[test]
+fn a_service_without_a_container_gets_the_data_that_docker_has() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, dumps) =
+        (folder.path().join("blog/docker-compose.yml"), folder.path().join("blog/dumps"));
+    fs::create_dir_all(&dumps).unwrap();
+    let text = "services:\n  web:\n    image: web:1\n  db:\n    image: web:1\n    \
+                volumes: ['rows:/rows', './dumps:/dumps', 'fresh:/fresh']\nvolumes:\n  rows:\n  fresh:\n";
+    fs::write(&file, text).unwrap();
+    let mut docker = with_blog(vec![of_blog(folder.path(), "web", 1, json!({}))]);
+    let labels = json!({"com.docker.compose.project": "blog"});
+    for name in ["blog_rows", "blog_old"] {
+        let path = format!("/docker/{name}");
+        docker
+            .volumes
+            .push(json!({"Name": name, "Driver": "local", "Mountpoint": path, "Labels": labels}));
+    }
+    let blog = import(&docker, "blog", &folder.path().join("import"));
+    assert!(finding(&blog, "no service uses volume").0.text.contains("blog_old"));
+
+    let stack = read(&blog, &tree_of(&blog.files).root).unwrap();
+    let workers = [Worker { name: "one".into(), address: String::new(), is_local: true }];
+    let sides = Sides {
+        application: &blog,
+        instances: &[],
+        stack: &stack,
+        workers: &workers,
+        choices: &BTreeMap::new(),
+    };
+    let volumes = data::volumes(&sides).unwrap();
+    let source = |name: &str| {
+        let volume = volumes.iter().find(|volume| volume.name == name).unwrap();
+        volume.from.as_ref().map(|from| from.path.clone())
+    };
+    assert_eq!(source("blog_rows").as_deref(), Some("/docker/blog_rows"));
+    assert_eq!(source("blog_.dumps").as_deref(), dumps.canonicalize().unwrap().to_str());
+    assert_eq!(source("blog_fresh"), None);
+
+    docker.volumes[0]["Driver"] = json!("rexray");
+    let blog = import(&docker, "blog", &folder.path().join("import"));
+    assert!(finding(&blog, "--data-from blog_rows=none").0.blocks);
 }
 
 #[test]
