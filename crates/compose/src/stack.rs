@@ -39,6 +39,7 @@ use self::objects::Objects;
 pub use self::objects::slug;
 use self::part::{Part, unknown};
 pub use self::routes::{Share, excludes, is_web_port, problem as routing_problem};
+pub use self::service::is_node_local;
 pub use self::traefik::rule as traefik_rule;
 use crate::values::protection::ProtectionChange;
 use crate::{Node, Problem, SourcePlace};

@@ -2,10 +2,10 @@
 //! now, so an edit that cuts a tie ends its finding.
 
 use cluster_compose::Node;
-use cluster_compose::stack::{ExternalKind, Stack, StackService};
+use cluster_compose::stack::{ExternalKind, Stack, StackService, is_node_local};
 
 use crate::draft::Remark;
-use crate::fields::{items, text};
+use crate::fields::{items, keys, text};
 use crate::moving::additions::container;
 use crate::tree::{entries, find};
 use crate::{Application, Holder, Member, Snapshot, Volume, Weight, disk};
@@ -60,6 +60,7 @@ pub fn remarks_on_stack(application: &Application, root: &Node, stack: &Stack) -
     let mut remarks = Vec::new();
     for member in &stack.services {
         remarks.extend(on_written_files(application, member));
+        remarks.extend(on_closed_ports(application, root, &member.key));
         let mounts = find(root, &["services", &member.key, "volumes"]).and_then(Node::list);
         for mount in mounts.unwrap_or_default().iter().filter_map(Node::map) {
             if mount.text("source").is_some_and(|source| SOCKETS.contains(&source)) {
@@ -88,6 +89,33 @@ pub fn remarks_on_stack(application: &Application, root: &Node, stack: &Stack) -
                 network.name
             );
             remarks.push(Remark::blocking(&["networks", &key], text));
+        }
+    }
+    remarks
+}
+
+/// The cluster does not publish ports on a loopback address. If Docker serves such a port now, its clients would be
+/// refused after the move.
+fn on_closed_ports(application: &Application, root: &Node, key: &str) -> Vec<Remark> {
+    let ports = find(root, &["services", key, "ports"]).and_then(Node::list);
+    let mut remarks = Vec::new();
+    for port in ports.unwrap_or_default().iter().filter_map(Node::map) {
+        let address = port.text("host_ip").unwrap_or_default();
+        let target = port.text("target").unwrap_or_default();
+        // Docker lists each port of a range by itself, as `80/tcp`.
+        let first = target.split('-').next();
+        let is_served = application.members.iter().any(|member| {
+            let mut bound = keys(&member.json["HostConfig"]["PortBindings"]);
+            member.key == key
+                && !member.is_stopped()
+                && bound.any(|known| known.split('/').next() == first)
+        });
+        if is_node_local(address) && is_served {
+            let text = format!(
+                "Docker serves port {target} on {address}, and the move would close it; remove the address to open \
+                 the port on every node, or remove the entry if nothing on this machine connects to it"
+            );
+            remarks.push(Remark::blocking(&["services", key, "ports", target], text));
         }
     }
     remarks

@@ -52,7 +52,7 @@ fn a_swarm_and_compose_are_read_and_each_setting_is_carried_or_named() {
     println!("{}{}in {:?}", ran.stdout, ran.stderr, started.elapsed());
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(state(docker), before);
-    let end = "18 of 25 services run; 7 need you. Nothing was changed. Next: clusterctl import docker many --go\n";
+    let end = "17 of 25 services run; 8 need you. Nothing was changed. Next: clusterctl import docker many --go\n";
     assert!(ran.stdout.ends_with(end), "{}", ran.stdout);
     each_finding_has_its_line(&machine, docker);
 
@@ -127,6 +127,7 @@ fn each_finding_has_its_line(machine: &Machine, docker: &Dockerd<'_>) {
         applications.iter().flat_map(|it| it["findings"].as_array().unwrap()).collect();
     for (weight, says, line) in [
         ("difference", "not published: 127.0.0.1", "ports: ['127.0.0.1:8090:80']"),
+        ("needs-you", "Docker serves port 80 on 127.0.0.1", "ports: ['127.0.0.1:8090:80']"),
         ("difference", "blog_web_1 differs from the file in environment (THEME);", "web:"),
         ("needs-you", "`rexray` is a plugin", "driver: rexray"),
         ("needs-you", "its data is with the plugin rexray", "remote:"),

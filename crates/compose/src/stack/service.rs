@@ -279,6 +279,11 @@ fn build(
     Ok(build)
 }
 
+/// Whether only a node itself can reach this address. Ports on such addresses are not published.
+pub fn is_node_local(address: &str) -> bool {
+    address.starts_with("127.") || OWN_ADDRESSES.contains(&address)
+}
+
 fn ports(
     part: &Part<'_>,
     ports: &mut Vec<pb::PortSpec>,
@@ -313,7 +318,7 @@ fn ports(
             }
         }
         // A port that was meant for one machine alone is not opened to others.
-        if address.starts_with("127.") || OWN_ADDRESSES.contains(&address) {
+        if is_node_local(address) {
             notices.push(item.notice(format!(
                 "not published: {address} is each node's own; services reach it by name. Without the address the \
                  port is open on every node"

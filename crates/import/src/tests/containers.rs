@@ -216,3 +216,25 @@ fn a_single_file_that_the_container_writes_blocks_the_move() {
         assert_eq!(blog.findings.iter().any(|it| it.blocks), blocks, "{:#?}", blog.findings);
     }
 }
+
+#[test]
+fn a_served_loopback_port_blocks_the_move_until_the_file_is_changed() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("blog/docker-compose.yml");
+    fs::create_dir(file.parent().unwrap()).unwrap();
+    for (ports, is_running, blocks) in [
+        ("    ports: ['127.0.0.1:8080:80']\n", true, true),
+        ("    ports: ['127.0.0.1:8080:80']\n", false, false),
+        ("    ports: ['8080:80']\n", true, false),
+        ("", true, false),
+    ] {
+        fs::write(&file, format!("services:\n  web:\n    image: web:1\n{ports}")).unwrap();
+        let more = json!({
+            "State": {"Running": is_running},
+            "HostConfig": {"PortBindings": {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "8080"}]}},
+        });
+        let docker = with_blog(vec![of_blog(folder.path(), "web", 1, more)]);
+        let blog = import(&docker, "blog", &folder.path().join("import"));
+        assert_eq!(blog.findings.iter().any(|it| it.blocks), blocks, "{:#?}", blog.findings);
+    }
+}
