@@ -134,13 +134,10 @@ impl State {
         }
     }
 
-    /// For a recovery: the backups that this state knows are at `target` now.
-    pub fn relocate_backups(&mut self, target: &str) -> Result<(), crate::validate::Invalid> {
-        let mut settings = self.data_settings().clone();
-        target.clone_into(&mut settings.backup_to);
-        crate::validate::data_settings(&settings)?;
-        self.edit_data_settings(|stored| *stored = settings);
-        Ok(())
+    /// For a recovery, which has just read this state from `target`: the backups that it knows are there too. The
+    /// credentials may not fit that target, which must not prevent the recovery.
+    pub fn relocate_backups(&mut self, target: String) {
+        self.edit_data_settings(|settings| settings.backup_to = target);
     }
 
     pub(crate) fn remove_volume(&mut self, name: &str) {

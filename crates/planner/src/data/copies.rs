@@ -31,10 +31,13 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
     let Some((_, (_, first))) = wanted.first() else { return };
     let seconds = wanted.iter().filter_map(|(_, (_, part))| part.second.as_ref());
     let replacements = wanted.iter().filter_map(|(_, (_, part))| part.replacement.as_ref());
-    let copies: Vec<&SecondCopy> = seconds.chain(replacements).collect();
+    let copies: Vec<&SecondCopy> = seconds.chain(replacements.clone()).collect();
+    // A replacement that became late is whole, but it would never be promoted.
+    let is_stuck = |it: &&SecondCopy| it.state != CopyState::Current && keeps_failing(plan, it);
+    let stuck: Vec<NodeId> = replacements.filter(is_stuck).map(|it| it.node).collect();
     let is_bad = |node: NodeId| copies.iter().any(|it| it.node == node && must_go(plan, group, it));
     let tried: Vec<NodeId> = copies.iter().map(|copy| copy.node).collect();
-    let node = tried.iter().copied().find(|node| !is_bad(*node));
+    let node = tried.iter().copied().find(|node| !is_bad(*node) && !stuck.contains(node));
     let node = node.or_else(|| {
         plan.search(|| choose(&state, group, first.home, &tried)).or(tried.first().copied())
     });
@@ -86,11 +89,13 @@ fn is_silent(plan: &Plan<'_>, node: &Node) -> bool {
     plan.state.is_down(node.id) && plan.has_lasted(node.state_since_ms, REPLACE_AFTER_MS)
 }
 
+fn keeps_failing(plan: &Plan<'_>, copy: &SecondCopy) -> bool {
+    copy.trouble.is_some() && plan.has_lasted(copy.since_ms, REPLACE_AFTER_MS)
+}
+
 fn must_go(plan: &Plan<'_>, group: &Group, second: &SecondCopy) -> bool {
     let Some(node) = plan.state.node(second.node) else { return true };
-    let never_fills = !second.is_whole()
-        && second.trouble.is_some()
-        && plan.has_lasted(second.since_ms, REPLACE_AFTER_MS);
+    let never_fills = !second.is_whole() && keeps_failing(plan, second);
     is_silent(plan, node)
         || never_fills
         || !second.is_whole() && node.description.lacks_btrfs()

@@ -122,7 +122,8 @@ pub fn backups(saved: &State, recovered: &State) -> String {
     match before == target {
         true => text,
         false => format!(
-            "{text}It no longer uses {before}; `clusterctl cluster update --backup-to` changes that.\n"
+            "{text}It no longer uses {before}; `clusterctl cluster update --backup-to` changes that.\n\
+             If this target needs other credentials, set them with `clusterctl cluster update --backup-credentials`.\n"
         ),
     }
 }

@@ -58,9 +58,7 @@ impl Source {
         let mut state = self.state.clone();
         state.recover_volumes(self.begins.index);
         if let Some(target) = self.new_backup_target(cli)? {
-            state
-                .relocate_backups(&target)
-                .map_err(|it| anyhow!("--from-backup: {}", it.problem))?;
+            state.relocate_backups(target);
         }
         if cli.machines_are_lost {
             let command =

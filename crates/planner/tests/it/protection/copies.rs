@@ -198,7 +198,7 @@ fn a_drain_sends_the_part_to_its_copy_and_finds_another_place_for_that() {
 }
 
 /// Reports the replacement as current, and returns its node.
-fn fill_replacement(world: &mut World, volume: &str) -> NodeId {
+pub(super) fn fill_replacement(world: &mut World, volume: &str) -> NodeId {
     let SecondCopy { node, ticket, .. } = world.part(volume).replacement.clone().expect("placed");
     let state = CopyState::Current;
     let shipped = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
@@ -240,14 +240,28 @@ fn the_copy_on_a_drained_node_takes_over_while_its_replacement_fills() {
     let old = world.second("data").node;
     world.availability(old, Availability::Drain);
     world.protect(1);
-    lose_home(&mut world);
+    let home = lose_home(&mut world);
+    assert_eq!(world.second("data").node, old);
     ready(&mut world, "data", false);
-    let mut seconds = 0..2 * LEASE_OVER_S;
-    while world.part("data").home != old {
-        seconds.next().expect("the copy takes over");
-        world.protect(1);
-    }
+    world.protect(2 * LEASE_OVER_S);
+    assert!(world.runs_on().is_some_and(|node| node != home));
     assert_eq!(world.part("data").replacement, None);
+}
+
+#[test]
+fn a_replacement_that_keeps_failing_moves_to_another_node() {
+    let mut world = copied_world(4, &["data"]);
+    let old = world.second("data").node;
+    world.availability(old, Availability::Drain);
+    world.protect(1);
+    let SecondCopy { node, ticket, .. } = world.part("data").replacement.clone().expect("placed");
+    let (state, trouble) = (CopyState::Late { as_of_ms: None }, Some("disk full".to_owned()));
+    let shipped = PartChange::Shipped { ticket, state, trouble, home_failed: false };
+    world.change_part("data", shipped).expect("reported");
+    assert!(drain_waits(&world, old)[0].ends_with(": disk full"));
+    world.protect(11 * 60);
+    assert!(world.part("data").replacement.as_ref().is_some_and(|it| it.node != node));
+    assert_eq!(world.second("data").node, old);
 }
 
 #[test]

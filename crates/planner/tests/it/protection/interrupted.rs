@@ -169,6 +169,8 @@ fn a_backup_ends_with_the_copy_that_it_reads() {
     assert!(world.part("data").backups.run.iter().any(|run| run.node == node));
     world.availability(node, Availability::Drain);
     world.protect(1);
+    super::copies::fill_replacement(&mut world, "data");
+    world.protect(1);
     assert_eq!(world.part("data").backups.run, None);
 }
 

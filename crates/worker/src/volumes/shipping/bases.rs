@@ -52,6 +52,10 @@ struct Kept {
     common: Option<u64>,
     /// The other node may have it, even if it never said so.
     sent: Option<u64>,
+    /// The first round that this process made for it.
+    first: Option<u64>,
+    /// The other node has not listed its rounds yet, so any round from before this process may be the common one.
+    awaits_listing: bool,
     /// When the older of the two was made.
     free_bytes: Option<u64>,
     used_at: Instant,
@@ -71,6 +75,8 @@ impl Bases {
             let kept = Kept {
                 common: None,
                 sent: None,
+                first: None,
+                awaits_listing: epoch != FOUND,
                 free_bytes: None,
                 used_at: Instant::now(),
                 failures: 0,
@@ -105,7 +111,8 @@ impl Base {
     pub fn begin(&self, parent: Option<Name>, round: u64, space: Space) {
         let mut kept = lock(&self.kept);
         kept.common = if let Some(Name::Round(common)) = parent { Some(common) } else { None };
-        kept.sent = Some(round);
+        (kept.sent, kept.awaits_listing) = (Some(round), false);
+        kept.first.get_or_insert(round);
         kept.free_bytes = kept.common.and(kept.free_bytes).or(Some(space.free_bytes));
     }
 
@@ -152,6 +159,18 @@ fn take_room(bases: &[Arc<Base>], space: Space) -> bool {
         let then = *lock(&base.kept).free_bytes.get_or_insert(space.free_bytes);
         space.is_tight() && space.free_bytes <= then / 2
     })
+}
+
+/// Leaves in `rounds` those that no base needs or may need.
+fn retain_unneeded(rounds: &mut Vec<u64>, bases: &[Arc<Base>]) {
+    if bases.iter().any(|base| lock(&base.kept).awaits_listing) {
+        let first = bases.iter().filter_map(|base| lock(&base.kept).first).min();
+        rounds.retain(|round| first.is_some_and(|first| *round >= first));
+    }
+    for base in bases {
+        let kept = lock(&base.kept);
+        rounds.retain(|round| ![kept.common, kept.sent].contains(&Some(*round)));
+    }
 }
 
 impl Shipper {
@@ -213,7 +232,13 @@ impl Shipper {
             return Ok(());
         }
         tracing::info!(copy = %copy.copy().display(), "a volume is nearly full; its next copy is a whole one");
+        // A base that a long fill has pinned goes alone, so that the other copy stays current.
+        let are_known = bases.iter().any(|base| base.has_rounds());
         for base in &bases {
+            lock(&base.kept).awaits_listing = false;
+            if are_known && base.has_rounds() && !take_room(std::slice::from_ref(base), space) {
+                continue;
+            }
             base.crowded_at.send_replace(Some(Instant::now()));
             let _turn = base.turn.lock().await;
             let mut kept = lock(&base.kept);
@@ -230,10 +255,7 @@ impl Shipper {
             let own = copy.clone();
             // First: a round is noted before it is made.
             let mut rounds = blocking(move || own.list(Shelf::Shipped)).await?;
-            for base in self.bases.within(copy.copy()) {
-                let kept = lock(&base.kept);
-                rounds.retain(|round| ![kept.common, kept.sent].contains(&Some(*round)));
-            }
+            retain_unneeded(&mut rounds, &self.bases.within(copy.copy()));
             let own = copy.clone();
             blocking(move || match own.data().try_exists()? {
                 true => rounds.into_iter().try_for_each(|round| own.delete(Shelf::Shipped, round)),
@@ -245,5 +267,27 @@ impl Shipper {
         if let Err(error) = pruned.await {
             tracing::debug!(%error, copy = %copy.copy().display(), "a round stays for now");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_from_before_a_restart_stay_until_every_copy_has_listed_its_own() {
+        let (bases, copy) = (Bases::default(), Path::new("copy"));
+        let (second, replacement) = (bases.get(copy, 2), bases.get(copy, 3));
+        let space = Space { size_bytes: 100, free_bytes: 90 };
+        let unneeded = || {
+            let mut rounds = vec![4, 5, 6, 7];
+            retain_unneeded(&mut rounds, &bases.within(copy));
+            rounds
+        };
+        replacement.begin(None, 6, space);
+        replacement.begin(None, 7, space);
+        assert_eq!(unneeded(), [6]);
+        second.begin(Some(Name::Round(5)), 8, space);
+        assert_eq!(unneeded(), [4, 6]);
     }
 }

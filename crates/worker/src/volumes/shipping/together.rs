@@ -72,6 +72,7 @@ impl Shipper {
             // What is on the disk already, a snapshot need not write while tasks wait.
             let file_systems = self.volumes.node.parts.file_systems.clone();
             each(copies, move |copy| file_systems.sync(copy.copy())).await?;
+            let _freezing = self.freezing.lock().await;
             let tasks = self.tasks_with(copies);
             let freeze = async |task: &TaskId| runtime.freeze(&container_id(*task), at_most).await;
             let frozen = join_all(tasks.iter().map(freeze)).await;
