@@ -62,8 +62,8 @@ impl LogFiles {
         let folder = Folder::new(folder);
         let is_wanted = |file: &LogFile| from.is_some_and(|from| from.file == file.began);
         for _ in 0..LOOKS_MAX {
+            let newest = newest_file(&folder)?;
             let current = LogFile::open(&folder.log(0))?;
-            let began = current.as_ref().map(|file| file.began);
             if current.as_ref().is_some_and(is_wanted) {
                 return Ok(Self { files: Vec::from_iter(current), numbers: Numbers::default() });
             }
@@ -80,7 +80,7 @@ impl LogFiles {
             files.dedup_by_key(|file| file.began);
             files.reverse();
             let numbers = Numbers::load(&folder);
-            if LogFile::open(&folder.log(0))?.map(|file| file.began) == began {
+            if newest_file(&folder)? == newest && (newest.is_some() || files.is_empty()) {
                 return Ok(Self { files, numbers });
             }
         }
@@ -189,6 +189,17 @@ impl LogFile {
         let length = file.metadata()?.len();
         Ok(first_time(&head[..read]).map(|began| Self { file, began, length }))
     }
+}
+
+/// Returns the age and the start time of the newest file that has a record. Every rotation changes the result. The
+/// current file alone would not show that, because it is empty after each rotation.
+fn newest_file(folder: &Folder) -> io::Result<Option<(u32, u64)>> {
+    for age in [0, 1] {
+        if let Some(file) = LogFile::open(&folder.log(age))? {
+            return Ok(Some((age, file.began)));
+        }
+    }
+    Ok(None)
 }
 
 /// After a write that failed, a file begins with the remains of a record.
