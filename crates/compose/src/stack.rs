@@ -8,6 +8,7 @@ mod addresses;
 mod beside;
 mod container;
 mod deploy;
+mod deployed;
 mod ends;
 mod environment;
 mod folders;

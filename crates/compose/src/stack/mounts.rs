@@ -4,6 +4,7 @@ mod local;
 
 use std::collections::BTreeMap;
 
+use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
 
@@ -172,6 +173,14 @@ fn add_socket(
         return "left out: there is no Docker on the nodes to talk to; what reads labels or starts \
                 containers through it finds nothing"
             .to_owned();
+    }
+    if objects.stays_without_socket(service) {
+        return format!(
+            "left out, because the service already runs without a Docker socket; to give it one, add \
+             `{DOCKER_API_LABEL}: discover` to its `deploy.labels`, or run `clusterctl service update --docker-api \
+             discover {}`",
+            objects.service_name(service)
+        );
     }
     let socket = &mut container.options.get_or_insert_default().docker_socket;
     if let Some(first) = socket {

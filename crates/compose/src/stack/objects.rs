@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use cluster_model::secrets::FileKind;
+use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::CreateNetworkRequest;
 
 use super::beside::{self, Beside, Sent};
 use super::folders::{DataFolder, Folders};
 use super::part::{Part, unknown};
-use super::{External, ExternalKind, LABEL, Notice, StoredFile, Surroundings};
+use super::{External, ExternalKind, LABEL, Notice, StoredFile, Surroundings, deployed};
 use crate::values::protection::ProtectionChange;
 use crate::{Node, Problem};
 
@@ -81,11 +82,23 @@ impl<'a> Objects<'a> {
 
     /// The `KEY=VALUE` pairs that a service of the file has in the cluster; empty if it is not known to exist.
     pub fn deployed_env(&self, key: &str) -> &[String] {
-        let name = self.service_name(key);
-        let mut specs = self.around.services.iter().filter_map(|service| service.spec.as_ref());
-        let spec = specs.find(|spec| spec.name == name);
-        let container = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref());
+        let service = deployed::find(self.around.services, &self.service_name(key));
+        let container = service.and_then(deployed::container);
         container.map(|container| container.env.as_slice()).unwrap_or_default()
+    }
+
+    /// Whether a service is deployed without a Docker socket, and the file names no scope for one.
+    ///
+    /// 0.2.0 omitted the mount without a trace, so its services cannot be told from those that get a new mount.
+    pub fn stays_without_socket(&self, key: &str) -> bool {
+        let service = deployed::find(self.around.services, &self.service_name(key));
+        let lacks_socket = service.is_some_and(|service| {
+            deployed::options(service).is_none_or(|options| options.docker_socket.is_none())
+        });
+        let declared = self.declared("services", key);
+        let scope =
+            declared.and_then(|part| part.get("deploy")?.get("labels")?.get(DOCKER_API_LABEL));
+        lacks_socket && scope.is_none()
     }
 
     /// A mount's path, made relative if it is in the Compose file's folder: `$PWD/data` becomes `data`.

@@ -3,6 +3,7 @@
 mod labelled_samples;
 mod mistakes;
 mod places;
+mod redeploy;
 mod routes;
 mod samples;
 mod traefik;

@@ -6,7 +6,8 @@
 //!
 //! *Guarantees.* Labels never make a file fail: what cannot be carried is a notice. No route serves a URL with less
 //! protection than Traefik gave it, as far as the file shows. A Traefik that the cluster runs keeps running, and its
-//! labels stay its own, until the file says `x-own-traefik: replace`.
+//! labels stay its own, until the file says `x-own-traefik: replace`. Until then, labels that a service was deployed with
+//! also give it no first route: 0.2.0 made none, and the service may be private.
 
 mod first;
 mod labels;
@@ -22,7 +23,7 @@ use self::labels::Labelled;
 use self::proxy::{Proxy, is_traefik, uses_host_network};
 use super::part::Part;
 use super::routes::Share;
-use super::{LABEL, Notice, Stack, StackService, Surroundings};
+use super::{LABEL, Notice, Stack, StackService, Surroundings, deployed};
 use crate::values::route::written;
 
 const CHOICE: &str = "x-own-traefik";
@@ -85,7 +86,11 @@ pub fn translate(whole: &Part<'_>, stack: &Stack, around: &Surroundings<'_>) -> 
     let taken = held.chain(own).map(|(name, share)| (name, Share { port: None, ..share }));
     let mut notices = Vec::new();
     let claims = routers::claims(&services, proxy.as_ref(), &mut notices);
-    let settled = overlap::settle(claims, &taken.collect::<Vec<_>>(), &mut notices);
+    let withheld = |place: usize| {
+        let service = services.get(place).filter(|_| choice == Choice::Unsaid)?;
+        reason_to_withhold(service.member, around)
+    };
+    let settled = overlap::settle(claims, &taken.collect::<Vec<_>>(), &withheld, &mut notices);
     let mut translation = Translation { notices, ..Translation::default() };
     for (place, route) in settled {
         let Some(service) = services.get(place) else { continue };
@@ -109,6 +114,17 @@ pub fn translate(whole: &Part<'_>, stack: &Stack, around: &Surroundings<'_>) -> 
 
 pub fn untouched(notice: Notice) -> Translation {
     Translation { notices: vec![notice], ..Translation::default() }
+}
+
+/// Returns why a deployed service gets no routes from its labels.
+fn reason_to_withhold(member: &StackService, around: &Surroundings<'_>) -> Option<String> {
+    deployed::has_labels_without_routes(around.services, &member.spec).then(|| {
+        format!(
+            "`{}` already runs with these labels and without routes (`{CHOICE}: replace` at the top of the file \
+             makes them)",
+            member.key
+        )
+    })
 }
 
 /// Why the file's own Traefik is not replaced unasked.

@@ -15,10 +15,12 @@ use super::rule::{ANY_HOST, covers_host};
 use crate::stack::Notice;
 use crate::stack::routes::{Share, excludes};
 
-/// Routes, each with the place of its service. `taken` is what services have without labels.
+/// Routes, each with the place of its service. `taken` is what services have without labels. `withheld` returns
+/// why the service at a place must get no routes.
 pub fn settle(
     claims: Vec<Claim>,
     taken: &[(&str, Share<'_>)],
+    withheld: &dyn Fn(usize) -> Option<String>,
     notices: &mut Vec<Notice>,
 ) -> Vec<(usize, pb::Route)> {
     let mut claims = with_one_scheme_for_each_host(claims);
@@ -30,16 +32,14 @@ pub fn settle(
         }
     }
     claims.sort_by_key(|claim| Reverse(claim.priority));
-    // A claim that fails may leave its own requests to others, which fail in turn.
-    let mut is_settled = false;
-    while !std::mem::replace(&mut is_settled, true) {
-        for place in 0..claims.len() {
-            if let Some(why) = objection(&claims, place) {
-                claims[place].route = Err(claims[place].rule.notice(why));
-                is_settled = false;
-            }
+    reject_overlaps(&mut claims);
+    // This comes second, so that a claim that fails anyway reports its own reason.
+    for claim in claims.iter_mut().filter(|claim| claim.route.is_ok()) {
+        if let Some(why) = claim.target.and_then(withheld) {
+            claim.route = Err(claim.rule.notice(why));
         }
     }
+    reject_overlaps(&mut claims);
     let mut routes: Vec<(usize, pb::Route)> = Vec::new();
     for Claim { on, rule, target, route, .. } in claims {
         match route.map(|route| target.map(|target| (target, route))) {
@@ -58,6 +58,19 @@ pub fn settle(
         }
     }
     routes
+}
+
+/// Repeats until nothing changes, because a claim that fails may leave its requests to others, which fail in turn.
+fn reject_overlaps(claims: &mut [Claim]) {
+    let mut is_settled = false;
+    while !std::mem::replace(&mut is_settled, true) {
+        for place in 0..claims.len() {
+            if let Some(why) = objection(claims, place) {
+                claims[place].route = Err(claims[place].rule.notice(why));
+                is_settled = false;
+            }
+        }
+    }
 }
 
 /// Adds the consequence and the way out to a reason.

@@ -1,0 +1,103 @@
+//! Files that are deployed again, over the services of earlier releases.
+
+use super::traefik::{routes_of, told};
+use super::*;
+
+/// Reads a file as if it lay in `folder`, for a cluster that has these services.
+fn redeploy(folder: &Path, text: &str, services: &[pb::Service]) -> Stack {
+    let source = Source { name: "compose.yaml".into(), text: text.to_owned() };
+    let outside = Outside { variables: &|_| None, read: &|_| Err("none".into()) };
+    let around = Surroundings {
+        name: "shop",
+        folder,
+        variables: &|_| None,
+        profiles: &[],
+        builds: false,
+        volumes: &BTreeSet::new(),
+        services,
+        prunes: false,
+        knows_routes: true,
+        serves_docker: true,
+    };
+    read(&load(&[source], &outside).unwrap().root, &around).unwrap()
+}
+
+/// Returns the services as the cluster has them after a deploy.
+fn stored(stack: &Stack) -> Vec<pb::Service> {
+    let service = |member: &StackService| pb::Service {
+        spec: Some(member.spec.clone()),
+        routing: (!member.routing.routes.is_empty()).then(|| member.routing.clone()),
+        ..Default::default()
+    };
+    stack.services.iter().map(service).collect()
+}
+
+fn options_mut(service: &mut pb::Service) -> &mut pb::ContainerOptions {
+    let task = service.spec.get_or_insert_default().task.get_or_insert_default();
+    task.container.get_or_insert_default().options.get_or_insert_default()
+}
+
+/// Returns the services as 0.2.0 stored them: without routes and sockets.
+fn stored_by_0_2(text: &str) -> Vec<pb::Service> {
+    let mut services = stored(&stack(text).unwrap());
+    for service in &mut services {
+        service.routing = None;
+        options_mut(service).docker_socket = None;
+    }
+    services
+}
+
+const ADMIN: &str = "services:
+  admin:
+    image: web:1
+    labels: ['traefik.http.routers.admin.rule=Host(`a.test`) && PathPrefix(`/admin/`)']
+";
+
+#[test]
+fn unchanged_labels_give_a_deployed_service_no_first_route() {
+    let folder = Path::new("/nonexistent");
+    let first = stack(ADMIN).unwrap();
+    assert_eq!(routes_of(&first).len(), 1);
+    assert_eq!(routes_of(&redeploy(folder, ADMIN, &stored(&first))), routes_of(&first));
+
+    let old = stored_by_0_2(ADMIN);
+    let again = redeploy(folder, &ADMIN.replace("web:1", "web:2"), &old);
+    assert!(routes_of(&again).is_empty());
+    assert!(told(&again).contains("`x-own-traefik: replace`"), "{}", told(&again));
+    for text in [format!("x-own-traefik: replace\n{ADMIN}"), ADMIN.replace("a.test", "b.test")] {
+        assert_eq!(routes_of(&redeploy(folder, &text, &old)).len(), 1, "{text}");
+    }
+}
+
+#[test]
+fn new_service_gets_its_routes_unless_they_would_serve_withheld_urls() {
+    let with_site = |host: &str| {
+        let site = format!(
+            "  site: {{image: web:1, labels: ['traefik.http.routers.site.rule=Host(`{host}`)']}}\n"
+        );
+        let text = format!("{ADMIN}{site}");
+        routes_of(&redeploy(Path::new("/nonexistent"), &text, &stored_by_0_2(ADMIN)))
+    };
+    assert_eq!(with_site("b.test"), ["site b.test"]);
+    assert!(with_site("a.test").is_empty());
+}
+
+#[test]
+fn deployed_service_gets_a_first_socket_only_if_the_file_names_a_scope() {
+    let text = "services:
+  watch:
+    image: web:1
+    volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']
+";
+    let has_socket = |text: &str, services: &[pb::Service]| {
+        let mut services = stored(&redeploy(Path::new("/nonexistent"), text, services));
+        options_mut(&mut services[0]).docker_socket.is_some()
+    };
+    assert!(has_socket(text, &[]));
+    assert!(has_socket(text, &stored(&stack(text).unwrap())));
+    let old = stored_by_0_2(text);
+    assert!(!has_socket(text, &old));
+    for labels in ["{cluster.docker-api: discover}", "[cluster.docker-api=view]"] {
+        assert!(has_socket(&format!("{text}    deploy: {{labels: {labels}}}\n"), &old), "{labels}");
+    }
+}
