@@ -222,6 +222,8 @@ pub struct Surroundings<'a> {
     pub knows_routes: bool,
     /// The same for Docker sockets.
     pub serves_docker: bool,
+    /// The same for secrets that a container may change.
+    pub allows_writable_secrets: bool,
 }
 
 /// Returns the objects that the tree describes.

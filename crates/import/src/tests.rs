@@ -96,6 +96,7 @@ fn read(application: &Application, root: &Node) -> Result<Stack, String> {
         prunes: false,
         knows_routes: true,
         serves_docker: true,
+        allows_writable_secrets: true,
     };
     stack::read(root, &around).map_err(|problem| problem.to_string())
 }

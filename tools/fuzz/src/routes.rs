@@ -38,6 +38,7 @@ pub fn traefik(data: &[u8]) {
         prunes: false,
         knows_routes: true,
         serves_docker: true,
+        allows_writable_secrets: true,
     };
     for member in stack::read(&loaded.root, &around).expect("labels are never refused").services {
         assert_eq!(routing_problem(&member.spec, &member.routing), None);

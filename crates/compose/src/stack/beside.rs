@@ -40,6 +40,11 @@ impl Sent {
     }
 }
 
+/// Whether only its owner may read a file with this mode.
+pub fn is_private(mode: u32) -> bool {
+    mode & 0o044 == 0
+}
+
 /// Files that keep an empty folder in a repository, or that desktops leave behind. Databases refuse a folder that is
 /// not empty.
 const PLACEHOLDERS: [&str; 6] =

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use cluster_model::secrets::FileKind;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::CreateNetworkRequest;
+use cluster_pb::types::v1 as pb;
 
 use super::beside::{self, Beside, Sent};
 use super::folders::{DataFolder, Folders};
@@ -117,6 +118,10 @@ impl<'a> Objects<'a> {
 
     pub fn serves_docker(&self) -> bool {
         self.around.serves_docker
+    }
+
+    pub fn allows_writable_secrets(&self) -> bool {
+        self.around.allows_writable_secrets
     }
 
     pub fn builds(&self) -> bool {
@@ -292,12 +297,36 @@ impl<'a> Objects<'a> {
         beside::look(&place, hidden).map_err(|problem| part.refuse(problem))
     }
 
+    /// Whether a deployed service already has the private file at this path as a config, as releases before 0.4.0
+    /// stored it.
+    pub fn is_deployed_as_private_config(&self, path: &str) -> bool {
+        let sent = self.sent.get(&(FileKind::Config, path.to_owned())).cloned();
+        let name = sent.unwrap_or_else(|| self.unused(path, &["configs"]));
+        let options = self.around.services.iter().filter_map(deployed::options);
+        options.flat_map(|options| &options.files).any(|using| {
+            using.kind() == pb::FileKind::Config
+                && using.name == name
+                && using.mode.is_some_and(beside::is_private)
+        })
+    }
+
     /// Turns a file beside the Compose file into a config or a secret, and returns its name.
-    pub fn send(&mut self, path: &str, kind: FileKind, content: Vec<u8>, node: &Node) -> String {
+    pub fn send(
+        &mut self,
+        path: &str,
+        kind: FileKind,
+        writable: bool,
+        content: Vec<u8>,
+        node: &Node,
+    ) -> String {
         if let Some(name) = self.sent.get(&(kind, path.to_owned())) {
             return name.clone();
         }
-        let name = self.unused(path);
+        // Read-only secrets keep the names that earlier releases gave them.
+        let name = match kind == FileKind::Secret && writable {
+            true => self.unused(path, &["configs", "secrets"]),
+            false => self.unused(path, &["configs"]),
+        };
         let place = node.place.clone();
         let file = StoredFile {
             kind,
@@ -312,7 +341,8 @@ impl<'a> Objects<'a> {
     }
 
     /// An unused name for the file at a path. Different paths may give the same name, and long ones do not fit.
-    fn unused(&self, path: &str) -> String {
+    /// The keys that the file declares in `sections` count as used.
+    fn unused(&self, path: &str, sections: &[&str]) -> String {
         let (stack, path) = (self.own_name(""), slug(path));
         let numbered = (1..).map(|number: u32| {
             let end = if number == 1 { String::new() } else { format!("-{number}") };
@@ -323,7 +353,7 @@ impl<'a> Objects<'a> {
         });
         let is_free = |key: &String| {
             let name = self.own_name(key);
-            self.declared("configs", key).is_none()
+            sections.iter().all(|section| self.declared(section, key).is_none())
                 && self.files.iter().all(|file| file.name != name)
         };
         let key = numbered.take(10_000).find(is_free);

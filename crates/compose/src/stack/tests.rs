@@ -44,6 +44,7 @@ fn stack_beside(
         prunes: false,
         knows_routes: true,
         serves_docker: true,
+        allows_writable_secrets: true,
     };
     super::read(&loaded.root, &around)
 }

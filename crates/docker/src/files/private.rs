@@ -1,6 +1,6 @@
 //! Decides which configs may hold private files, such as keys, and are not shown to sockets with the scope `view`.
 //!
-//! `stack deploy` stores the files of a writable bind mount as configs, because secrets cannot be writable.
+//! Before 0.4.0, `stack deploy` stored all files of a writable bind mount as configs, and deployed stacks keep them.
 
 use cluster_compose::stack::LABEL;
 use cluster_pb::control::v1::StoredFile;

@@ -34,6 +34,7 @@ fn stack_in(folder: &Path, files: &[&str]) -> Stack {
         prunes: false,
         knows_routes: true,
         serves_docker: true,
+        allows_writable_secrets: true,
     };
     let volumes = &stack::written_folders(&root, &around);
     stack::read(&root, &Surroundings { volumes, ..around }).unwrap()

@@ -47,6 +47,9 @@ impl Command {
     /// The oldest set that a manager must understand to apply this command with all that it carries.
     pub fn set(&self) -> u8 {
         let options = self.service_spec().map(|spec| &spec.task.container.options);
+        if options.is_some_and(|options| options.has_writable_secret()) {
+            return OF_0_4;
+        }
         if options.is_some_and(|options| options.docker_socket.is_some()) {
             return OF_0_3;
         }

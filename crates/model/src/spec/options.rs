@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::network::DEFAULT;
-use crate::secrets::FileUse;
+use crate::secrets::{FileKind, FileUse};
 
 /// What goes beyond image, command, environment and mounts.
 ///
@@ -250,5 +250,11 @@ impl ContainerOptions {
     /// Nothing of it is used.
     pub fn is_empty(&self) -> bool {
         unset(self)
+    }
+
+    /// Whether the container gets a secret as a writable file. Managers before 0.4.0 refuse such specs.
+    pub fn has_writable_secret(&self) -> bool {
+        let mut files = self.files.iter().filter(|using| using.variable.is_empty());
+        files.any(|using| using.writable && using.kind == FileKind::Secret)
     }
 }

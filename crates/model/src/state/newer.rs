@@ -128,6 +128,10 @@ impl State {
             !task.container.options.is_empty()
                 || !task.host_ports.iter().all(|port| port.is_of_first_release())
         };
+        let queued = self.queue().map(|queued| &queued.change.spec().task);
+        if tasks().chain(queued).any(|task| task.container.options.has_writable_secret()) {
+            return FORMAT;
+        }
         let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
         if parts.any(|part| part.replacement.is_some()) {
             FORMAT

@@ -6,7 +6,7 @@ use std::path::{Component, Path};
 
 use super::{Invalid, LIST_MAX, between, invalid, name, shown, text};
 use crate::network;
-use crate::secrets::{FileKind, FileUse};
+use crate::secrets::FileUse;
 use crate::spec::options::service_with_network;
 use crate::spec::{Attachment, CheckTimes, ContainerOptions, DockerSocket, Host, Tmpfs, Ulimit};
 
@@ -166,12 +166,6 @@ fn files(files: &[FileUse]) -> Result<(), Invalid> {
         file_path(&format!("{field}.target"), &using.target, &example)?;
         if using.mode > 0o7777 {
             return invalid(format!("{field}.mode"), "is not 0 to 7777; write for example 0400");
-        }
-        if using.writable && using.kind == FileKind::Secret {
-            return invalid(
-                format!("{field}.writable"),
-                "is for configs; secrets can only be read",
-            );
         }
         let twice = files.iter().filter(|other| other.target == using.target).count() > 1;
         match twice {

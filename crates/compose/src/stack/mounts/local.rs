@@ -9,7 +9,7 @@ use cluster_pb::types::v1::mount::Kind;
 
 use crate::Problem;
 use crate::stack::Notice;
-use crate::stack::beside::{Beside, Sent, is_file};
+use crate::stack::beside::{Beside, Sent, is_file, is_private};
 use crate::stack::folders::{DataFolder, hidden_below, reads_alone, volume_of};
 use crate::stack::objects::Objects;
 use crate::stack::part::Part;
@@ -153,7 +153,7 @@ impl LocalMount<'_, '_> {
         }
         let subpath = path.rsplit('/').next().unwrap_or_default().to_owned();
         // Any user of the container may fill a file that others may read here.
-        let file_mode = if file.mode & 0o044 == 0 { 0o600 } else { 0o666 };
+        let file_mode = if is_private(file.mode) { 0o600 } else { 0o666 };
         self.push_volume(volume, pb::Mount { subpath, file_mode, ..self.mount.clone() });
     }
 
@@ -183,16 +183,39 @@ impl LocalMount<'_, '_> {
         };
         // A file that only its owner may read here becomes a secret, which no user of the cluster can read back. Files
         // of a folder are otherwise plain copies, which a read-only mount of the folder protects.
-        let is_private = file.mode & 0o044 == 0 && FileKind::Secret.takes(&file.content);
-        let writable = !(mount.read_only && (file.path.is_empty() || is_private && !is_in_volume));
+        let is_secret = is_private(file.mode) && FileKind::Secret.takes(&file.content);
+        let writable = !(mount.read_only && (file.path.is_empty() || is_secret && !is_in_volume));
         let mode = if writable { Some(file.mode) } else { file.mode_to_read() };
         let (uid, gid) = file.owner;
-        let kind = if is_private && !writable { FileKind::Secret } else { FileKind::Config };
-        let name = self.objects.send(&from, kind, file.content, self.item.node);
+        let kind = match (is_secret, writable) {
+            (false, _) => FileKind::Config,
+            (true, false) => FileKind::Secret,
+            (true, true) => self.kind_of_writable_private_file(&from),
+        };
+        let name = self.objects.send(&from, kind, writable, file.content, self.item.node);
         let kind = kind_number(kind);
         let using =
             pb::FileUse { kind, name, target, mode, uid, gid, writable, ..Default::default() };
         self.container.options.get_or_insert_default().files.push(using);
+    }
+
+    fn kind_of_writable_private_file(&mut self, path: &str) -> FileKind {
+        // Another kind would restart the service, although neither the file nor the Compose file has changed.
+        if self.objects.is_deployed_as_private_config(path) {
+            self.notice(
+                "private files stay in the configs of an earlier deploy, which users of the cluster can read; after \
+                 `clusterctl stack rm`, which keeps the volumes, the next deploy stores them as secrets",
+            );
+            return FileKind::Config;
+        }
+        if !self.objects.allows_writable_secrets() {
+            self.notice(
+                "private files are stored as configs, which users of the cluster can read, because a manager is older \
+                 than 0.4.0",
+            );
+            return FileKind::Config;
+        }
+        FileKind::Secret
     }
 
     fn push_volume(&mut self, source: String, mount: pb::Mount) {

@@ -1,5 +1,7 @@
 //! Files that are deployed again, over the services of earlier releases.
 
+use std::os::unix::fs::PermissionsExt as _;
+
 use super::traefik::{routes_of, told};
 use super::*;
 
@@ -18,6 +20,7 @@ fn redeploy(folder: &Path, text: &str, services: &[pb::Service]) -> Stack {
         prunes: false,
         knows_routes: true,
         serves_docker: true,
+        allows_writable_secrets: true,
     };
     read(&load(&[source], &outside).unwrap().root, &around).unwrap()
 }
@@ -100,4 +103,39 @@ fn deployed_service_gets_a_first_socket_only_if_the_file_names_a_scope() {
     for labels in ["{cluster.docker-api: discover}", "[cluster.docker-api=view]"] {
         assert!(has_socket(&format!("{text}    deploy: {{labels: {labels}}}\n"), &old), "{labels}");
     }
+}
+
+#[test]
+fn private_file_of_a_folder_is_a_secret_unless_it_is_deployed_as_a_config() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    fs::create_dir(folder.join("data")).unwrap();
+    for (name, mode) in [("data/page", 0o644), ("data/server.key", 0o600)] {
+        fs::write(folder.join(name), "content").unwrap();
+        fs::set_permissions(folder.join(name), fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let text = "services:
+  web: {image: a, volumes: ['./data:/data']}
+  other: {image: a, volumes: ['./data:/data']}
+";
+    let kinds = |stack: &Stack| stack.files.iter().map(|file| file.kind).collect::<Vec<_>>();
+    let first = redeploy(folder, text, &[]);
+    assert_eq!(kinds(&first), [FileKind::Config, FileKind::Secret]);
+    let mut services = stored(&first);
+    assert_eq!(stored(&redeploy(folder, text, &services)), services);
+
+    for service in &mut services {
+        let key = &mut options_mut(service).files[1];
+        assert!(key.writable && key.mode == Some(0o600), "{key:?}");
+        key.set_kind(pb::FileKind::Config);
+    }
+    let again = redeploy(folder, text, &services);
+    assert_eq!((kinds(&again), stored(&again)), (vec![FileKind::Config; 2], services));
+
+    // A declared secret of the same name keeps its own content.
+    let text = "services:
+  web: {image: a, volumes: ['./data:/data'], secrets: [data-server.key]}
+secrets: {data-server.key: {content: declared}}
+";
+    assert_eq!(redeploy(folder, text, &[]).files.len(), 3);
 }

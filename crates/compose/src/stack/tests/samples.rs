@@ -90,6 +90,7 @@ pub fn stack_of_text(
         prunes: false,
         knows_routes: true,
         serves_docker: true,
+        allows_writable_secrets: true,
     };
     let stack = read(&loaded.root, &around).map_err(|problem| problem.to_string())?;
     let mut root = loaded.root;

@@ -88,6 +88,7 @@ fn unquoted_value_is_kept_if_the_deployed_service_has_its_text() {
         prunes: false,
         knows_routes: true,
         serves_docker: true,
+        allows_writable_secrets: true,
     };
     let stack = read(&load(&[source], &outside).unwrap().root, &around).unwrap();
     let env = |key: &str| {

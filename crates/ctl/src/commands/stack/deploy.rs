@@ -84,6 +84,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut present = Present::read(&mut client, false).await?;
     project.prunes = args.prune;
     project.learn(&present, &client);
+    project.check_writable_secrets(&mut client).await?;
     if !args.dry_run.dry_run {
         ask_for_routes(&mut project, &present, &mut client).await?;
     }

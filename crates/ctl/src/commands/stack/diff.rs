@@ -58,6 +58,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let present = Present::read(&mut client, false).await?;
     project.prunes = args.prune;
     project.learn(&present, &client);
+    project.check_writable_secrets(&mut client).await?;
     let mut stack = project.stack(invocation)?;
     for member in &mut stack.services {
         place_by_role(member, &present, &client);

@@ -5,12 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{self, Notice, Stack, Surroundings};
+use cluster_compose::stack::{self, Notice, Stack, StackService, Surroundings};
 use cluster_compose::{
     Loaded, Node, Outside, Problem, Source, SourcePlace, Unset, keep_services, load, read_env_file,
 };
 use cluster_model::validate;
-use cluster_pb::types::v1::Service;
+use cluster_pb::control::v1::ListManagersRequest;
+use cluster_pb::types::v1::{FileKind, Service};
 
 use super::present::Present;
 use crate::invocation::Invocation;
@@ -56,6 +57,8 @@ pub struct Project {
     pub knows_routes: bool,
     /// The same for Docker sockets.
     pub serves_docker: bool,
+    /// The same for secrets that a container may change.
+    allows_writable_secrets: bool,
     /// Those that the cluster has, once it was asked.
     pub volumes: BTreeSet<String>,
     services: Vec<Service>,
@@ -133,6 +136,7 @@ impl Files {
             prunes: false,
             knows_routes: true,
             serves_docker: true,
+            allows_writable_secrets: true,
             volumes: BTreeSet::new(),
             services: Vec::new(),
         })
@@ -229,6 +233,7 @@ impl Project {
             prunes: self.prunes,
             knows_routes: self.knows_routes,
             serves_docker: self.serves_docker,
+            allows_writable_secrets: self.allows_writable_secrets,
         };
         read(&around)
     }
@@ -239,6 +244,17 @@ impl Project {
         self.services.clone_from(&present.services);
         self.knows_routes = client.knows_routes();
         self.serves_docker = client.serves_docker();
+    }
+
+    /// Checks whether all managers accept writable secrets, if the stack has any. Otherwise those files stay configs, so
+    /// that the stack can also be deployed during an upgrade.
+    pub async fn check_writable_secrets(&mut self, client: &mut Client) -> Result<(), Error> {
+        if self.read()?.services.iter().any(has_writable_secret) {
+            let managers = client.list_managers(ListManagersRequest::default()).await?.managers;
+            self.allows_writable_secrets =
+                !managers.iter().any(|manager| is_before_0_4(&manager.version));
+        }
+        Ok(())
     }
 
     /// As [`Self::read`], and prints each deviation from the file.
@@ -259,6 +275,18 @@ impl Project {
         }
         Ok(stack)
     }
+}
+
+fn has_writable_secret(member: &StackService) -> bool {
+    let containers = member.spec.task.iter().flat_map(|task| &task.container);
+    let options = containers.flat_map(|container| &container.options);
+    let mut files = options.flat_map(|options| &options.files);
+    files.any(|using| using.writable && using.kind() == FileKind::Secret)
+}
+
+/// The version of a manager that is down may be unknown, which does not count as older.
+fn is_before_0_4(version: &str) -> bool {
+    ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release))
 }
 
 /// What a deploy cannot do without.

@@ -2,6 +2,7 @@
 
 mod again;
 mod anew;
+mod private_files;
 mod queued;
 mod routes;
 mod volumes;

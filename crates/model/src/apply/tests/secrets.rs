@@ -97,6 +97,19 @@ fn a_new_version_is_a_new_revision_and_a_rollback_brings_the_old_bytes() {
 }
 
 #[test]
+fn writable_secret_is_accepted_and_kept_from_older_managers() {
+    let mut fixture = Fixture::web();
+    create(&mut fixture, "one").expect("created");
+    let mut wanted = spec("keys", &[]);
+    uses(0)(&mut wanted);
+    wanted.task.container.options.files[0].writable = true;
+    let command = Command::CreateService { id: ServiceId(201), spec: wanted.into(), at_ms: 3 };
+    assert_eq!(command.set(), 12);
+    fixture.apply(command).expect("created");
+    assert_eq!(fixture.state.format(), 10);
+}
+
+#[test]
 fn who_names_a_version_keeps_it_and_jobs_do_not_run_again() {
     let mut fixture = Fixture::web();
     create(&mut fixture, "one").expect("created");

@@ -33,6 +33,7 @@ fn beside(text: &str, services: &[pb::Service], prunes: bool, knows_routes: bool
         prunes,
         knows_routes,
         serves_docker: knows_routes,
+        allows_writable_secrets: true,
     };
     read(&load(&[source], &outside).unwrap().root, &around).unwrap()
 }
