@@ -38,6 +38,7 @@ use cluster_pb::types::v1 as pb;
 pub use self::mounts::DOCKER_SOCKETS;
 use self::objects::Objects;
 pub use self::objects::slug;
+pub use self::order::{DEPENDS_ON_LABEL, stop_groups};
 use self::part::{Part, unknown};
 pub use self::routes::{Share, excludes, is_web_port, problem as routing_problem};
 pub use self::service::is_node_local;
@@ -320,7 +321,8 @@ fn read_without(
     let protection = std::mem::take(&mut objects.protection);
     let (networks, mut files, externals) = objects.used(&mut notices)?;
     templates::name_files(&mut files, &members)?;
-    let services = order::by_dependency(members)?;
+    let mut services = order::by_dependency(members)?;
+    order::label_dependencies(&mut services);
     Ok(Stack {
         name: around.name.to_owned(),
         services,

@@ -16,6 +16,7 @@ pub mod queue;
 mod rm;
 mod routes;
 mod show;
+mod teardown;
 
 use clap::Subcommand;
 use cluster_client::Error;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster_compose::stack::Stack;
+use cluster_compose::stack::{Stack, stop_groups};
 
 use super::text;
 use crate::Member;
@@ -23,22 +23,9 @@ pub fn dependencies(stack: &Stack) -> Dependencies {
 
 /// Divides the members into groups that stop one after another. The members of one group can stop concurrently.
 pub fn stop_order<'a>(members: &'a [Member], declared: &Dependencies) -> Vec<Vec<&'a Member>> {
-    let mut groups = Vec::new();
-    let mut remaining: Vec<&Member> = members.iter().collect();
-    while !remaining.is_empty() {
-        let (needed, free): (Vec<&Member>, Vec<&Member>) =
-            remaining.iter().copied().partition(|member| {
-                remaining.iter().any(|other| depends_on(other, &member.key, declared))
-            });
-        if free.is_empty() {
-            // The labels and the files contradict each other, so the rest has no order.
-            groups.push(needed);
-            break;
-        }
-        groups.push(free);
-        remaining = needed;
-    }
-    groups
+    stop_groups(members.iter().collect(), |member: &Member, other: &Member| {
+        depends_on(member, &other.key, declared)
+    })
 }
 
 fn depends_on(member: &Member, key: &str, declared: &Dependencies) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{ExternalKind, Stack, StackService, StoredFile};
+use cluster_compose::stack::{DEPENDS_ON_LABEL, ExternalKind, Stack, StackService, StoredFile};
 use cluster_compose::values::port::written;
 use cluster_compose::values::secrets::kind_number;
 use cluster_model::secrets::FileKind;
@@ -274,7 +274,20 @@ pub fn wanted(
     docker_socket::keep(&mut spec, spec_before);
     order::keep(&mut spec, spec_before);
     order::keep_networks(&mut spec, spec_before);
-    spec
+    keep_dependencies(spec, spec_before)
+}
+
+/// The label with the dependencies is written only together with another change. Earlier releases did not write it, and a
+/// deploy of the same file must leave their services alone.
+fn keep_dependencies(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
+    let label = before.labels.get(DEPENDS_ON_LABEL);
+    if spec.labels.get(DEPENDS_ON_LABEL) == label {
+        return spec;
+    }
+    let mut kept = spec.clone();
+    kept.labels.remove(DEPENDS_ON_LABEL);
+    kept.labels.extend(label.map(|value| (DEPENDS_ON_LABEL.to_owned(), value.clone())));
+    if spec::is_same(before, &kept) { kept } else { spec }
 }
 
 /// Whether a service keeps its version of a file. Those that the stack brings with it are what they are in the file.

@@ -20,8 +20,7 @@ use self::steps::{Deploy, is_unknown};
 use super::compare::{admit, gone, notices, place_by_role, refuse_ports_left_behind};
 use super::files::{Files, Project, refuse_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
-use super::rm::is_gone;
-use super::{build, forecast, protection, queue, routes};
+use super::{build, forecast, protection, queue, routes, teardown};
 use crate::commands::service::converge::Patience;
 use crate::commands::service::dry_run::{self, DryRun};
 use crate::flags;
@@ -134,14 +133,10 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         }
     }
     let gone: Vec<&pb::Service> = gone(&stack, &present).collect();
-    for service in gone {
-        let name = name_of(service);
-        if args.prune {
-            let request =
-                control::RemoveServiceRequest { service: service.id.clone(), version: None };
-            is_gone(client.remove_service(request).await.map(drop))?;
-            invocation.printer.say(&format!("service {name} is removed"));
-        } else {
+    if args.prune {
+        Box::pin(teardown::remove_services(gone, &mut client, invocation)).await?;
+    } else {
+        for name in gone.into_iter().map(name_of) {
             let line = format!("notice: service {name} is not in the file; --prune removes it");
             invocation.printer.say(&line);
         }

@@ -5,13 +5,11 @@ use std::time::{Duration, Instant};
 use cluster_client::{Client, Error};
 use cluster_compose::values::secrets::kind_number;
 use cluster_model::secrets::FileKind;
-use cluster_pb::control::v1::{
-    Network, RemoveFileRequest, RemoveNetworkRequest, RemoveServiceRequest,
-};
+use cluster_pb::control::v1::{Network, RemoveFileRequest, RemoveNetworkRequest};
 use cluster_wire::Code;
 
-use super::present::{Present, is_of, name_of, stack_of, unknown};
-use super::queue;
+use super::present::{Present, is_of, stack_of, unknown};
+use super::{queue, teardown};
 use crate::invocation::{Invocation, for_each};
 
 /// Longer than tasks get to end, unless their service says more.
@@ -53,12 +51,9 @@ pub(super) async fn remove(
     // First, so that no service is created after the others were listed.
     let mut removed = queue::withdraw_all(client, stack).await?.len();
     let present = Present::read(client, false).await?;
-    for service in present.of_stack(stack) {
-        let request = RemoveServiceRequest { service: service.id.clone(), version: None };
-        is_gone(client.remove_service(request).await.map(drop))?;
-        invocation.printer.say(&format!("service {} is removed", name_of(service)));
-        removed += 1;
-    }
+    let services: Vec<_> = present.of_stack(stack).collect();
+    removed += services.len();
+    Box::pin(teardown::remove_services(services, client, invocation)).await?;
     let files = [(FileKind::Secret, &present.secrets), (FileKind::Config, &present.configs)];
     for (kind, files) in files {
         for file in files.iter().filter(|file| is_of(stack, &file.labels)) {

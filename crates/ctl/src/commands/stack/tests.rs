@@ -5,6 +5,7 @@ mod anew;
 mod private_files;
 mod queued;
 mod routes;
+mod teardown;
 mod volumes;
 
 use std::fs;
