@@ -1,5 +1,6 @@
 //! One application as it runs on Docker.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -111,6 +112,27 @@ pub struct Finding {
     pub file: String,
     pub line: u32,
     pub text: String,
+    #[serde(skip)]
+    pub topic: Topic,
+}
+
+/// What a finding is about, where a decision depends on that.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Topic {
+    /// Where the data of the volume with this name comes from. `--data-from` and `--use-existing` settle that.
+    VolumeData(String),
+    /// A container differs from the project's files.
+    Drift,
+    DockerSocket,
+    #[default]
+    Other,
+}
+
+impl Finding {
+    /// Whether the user's choices of data, by the names of volumes, resolve this finding.
+    pub fn is_settled_by(&self, choices: &BTreeMap<String, String>) -> bool {
+        matches!(&self.topic, Topic::VolumeData(name) if choices.contains_key(name))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -26,7 +26,7 @@ use serde_json::Value;
 use crate::fields::{Fields, text};
 use crate::group::{PROJECT, slug, unused};
 use crate::tree::{Block, block};
-use crate::{Application, Kind, Member, Snapshot, Weight};
+use crate::{Application, Kind, Member, Snapshot, Topic, Weight};
 
 /// The newest that `docker stack deploy` of 20.10 reads.
 const VERSION: &str = "3.9";
@@ -48,6 +48,7 @@ pub(crate) struct Remark {
     pub blocks: bool,
     /// It says how the tree was written, so it does not hold for a project's own files.
     pub is_of_tree: bool,
+    pub topic: Topic,
 }
 
 impl Draft {
@@ -87,7 +88,18 @@ impl Draft {
 impl Remark {
     pub fn new(weight: Weight, path: &[&str], text: impl Into<String>) -> Self {
         let path = path.iter().map(|step| (*step).to_owned()).collect();
-        Self { path, weight, text: text.into(), blocks: false, is_of_tree: false }
+        Self {
+            path,
+            weight,
+            text: text.into(),
+            blocks: false,
+            is_of_tree: false,
+            topic: Topic::Other,
+        }
+    }
+
+    pub fn about(self, topic: Topic) -> Self {
+        Self { topic, ..self }
     }
 
     pub fn blocking(path: &[&str], text: impl Into<String>) -> Self {

@@ -12,7 +12,7 @@ use crate::draft::Remark;
 use crate::fields::{items, keys, text, texts};
 use crate::neighbours::SOCKETS;
 use crate::tree::{entries, find};
-use crate::{Application, Member, Snapshot, Weight};
+use crate::{Application, Member, Snapshot, Topic, Weight};
 
 /// A tree, and what it asks of a cluster.
 #[derive(Clone, Copy)]
@@ -21,7 +21,6 @@ pub struct Side<'a> {
     pub stack: &'a Stack,
 }
 
-pub const DIFFERS: &str = "differs from the file in";
 /// Keys that no spec holds, and that `docker update` can set.
 const OF_UPDATES: [&str; 5] = ["cpu_period", "cpu_quota", "cpu_shares", "cpuset", "memswap_limit"];
 
@@ -62,9 +61,12 @@ pub fn remarks(
         remarks.extend(image_of(application, member, wanted, has(files, "image"), &mut keys));
         remarks.extend(mounts(application, member, wanted, files.root, &mut keys));
         if !keys.is_empty() {
-            let text =
-                format!("container {} {DIFFERS} {}; the file counts", member.name, keys.join(", "));
-            remarks.push(Remark::new(Weight::Difference, &path, text));
+            let text = format!(
+                "container {} differs from the file in {}; the file counts",
+                member.name,
+                keys.join(", ")
+            );
+            remarks.push(Remark::new(Weight::Difference, &path, text).about(Topic::Drift));
         }
         remarks.extend(replicas.iter().filter_map(|it| name_in_use(it, wanted, docker)));
     }

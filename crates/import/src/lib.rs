@@ -27,7 +27,9 @@ mod tests;
 mod tree;
 mod unmounted;
 
-pub use application::{Application, Finding, Holder, Image, Kind, Member, Object, Volume, Weight};
+pub use application::{
+    Application, Finding, Holder, Image, Kind, Member, Object, Topic, Volume, Weight,
+};
 pub use draft::Draft;
 pub use draft::daemon::shifts_owners;
 pub use draft::subnets::carried_subnets;

@@ -8,7 +8,7 @@ use crate::draft::Remark;
 use crate::fields::{items, keys, text};
 use crate::moving::additions::container;
 use crate::tree::{entries, find};
-use crate::{Application, Holder, Member, Snapshot, Volume, Weight, disk};
+use crate::{Application, Holder, Member, Snapshot, Topic, Volume, Weight, disk};
 
 pub const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
@@ -40,16 +40,18 @@ pub fn remarks(
     }
     for volume in &application.volumes {
         let Some(key) = key_of(application, root, "volumes", &volume.name) else { continue };
+        let topic = || Topic::VolumeData(volume.name.clone());
         let others = others(docker.users_of_volume(&volume.docker_name).collect());
         if !others.is_empty() && !volume.holders.is_empty() {
             let text = format!(
                 "volume {} is also used by {others}, which would go on with the old data; move them together",
                 volume.name
             );
-            remarks.push(Remark::new(Weight::NeedsYou, &["volumes", &key], text));
+            remarks.push(Remark::new(Weight::NeedsYou, &["volumes", &key], text).about(topic()));
         }
         if volume.holders.len() > 1 {
-            remarks.push(Remark::blocking(&["volumes", &key], on_several_nodes(volume, docker)));
+            let text = on_several_nodes(volume, docker);
+            remarks.push(Remark::blocking(&["volumes", &key], text).about(topic()));
         }
     }
     remarks
@@ -71,7 +73,7 @@ pub fn remarks_on_stack(application: &Application, root: &Node, stack: &Stack) -
                 );
                 let path =
                     ["services", &member.key, "volumes", mount.text("target").unwrap_or_default()];
-                remarks.push(Remark::new(Weight::NeedsYou, &path, text));
+                remarks.push(Remark::new(Weight::NeedsYou, &path, text).about(Topic::DockerSocket));
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::draft::Remark;
 use crate::drift::{self, Side};
 use crate::files::Origin;
 use crate::tree::{block, nearest};
-use crate::{Application, Draft, Finding, Snapshot, Weight, neighbours, unmounted};
+use crate::{Application, Draft, Finding, Snapshot, Topic, Weight, neighbours, unmounted};
 
 const REFUSALS_MAX: usize = 200;
 
@@ -65,7 +65,7 @@ impl Review<'_> {
                 let (running, files) =
                     (Side { root: &tree, stack: &running }, Side { root, stack });
                 let drift = drift::remarks(application, self.docker, running, files);
-                has_drifted = drift.iter().any(|it| it.text.contains(drift::DIFFERS));
+                has_drifted = drift.iter().any(|it| it.topic == Topic::Drift);
                 remarks.extend(drift);
             }
             if is_project {
@@ -83,7 +83,7 @@ impl Review<'_> {
         of_files.retain(|notice| {
             let is_there = |it: &Finding| {
                 (&it.file, it.line) == (&notice.file, notice.line)
-                    && it.text.contains("--docker-api")
+                    && it.topic == Topic::DockerSocket
             };
             notice.blocks || !findings.iter().any(is_there)
         });
@@ -228,6 +228,7 @@ fn of_reader(application: &Application, weight: Weight, message: &str) -> Findin
         file: file.to_owned(),
         line,
         text: one_line(text),
+        topic: Topic::Other,
     }
 }
 
@@ -254,5 +255,6 @@ fn of_remark(application: &Application, root: &Node, remark: &Remark) -> Finding
         file,
         line,
         text: one_line(&text),
+        topic: remark.topic.clone(),
     }
 }

@@ -12,7 +12,7 @@ use crate::draft::Remark;
 use crate::fields::text;
 use crate::moving::additions::container;
 use crate::tree::find;
-use crate::{Application, Holder, Snapshot, Volume};
+use crate::{Application, Holder, Snapshot, Topic, Volume};
 
 /// Adds those volumes and `./folders` to the application's volumes, and corrects the remarks on them.
 pub fn add_volumes(
@@ -47,7 +47,8 @@ pub fn add_volumes(
                         "volume {name} is stored by a plugin or on a device, and is not copied; fill a volume of \
                          that name here and add `--use-existing {name}`, or begin empty with `--data-from {name}=none`"
                     );
-                    remarks.push(Remark::blocking(&path, message));
+                    let topic = Topic::VolumeData(name.clone());
+                    remarks.push(Remark::blocking(&path, message).about(topic));
                     None
                 }
                 None => find(root, &path).and_then(|entry| bound_folder(application, entry, mount)),

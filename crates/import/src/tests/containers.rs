@@ -191,7 +191,12 @@ fn a_service_without_a_container_gets_the_data_that_docker_has() {
 
     docker.volumes[0]["Driver"] = json!("rexray");
     let blog = import(&docker, "blog", &folder.path().join("import"));
-    assert!(finding(&blog, "--data-from blog_rows=none").0.blocks);
+    let (plugin, _) = finding(&blog, "--data-from blog_rows=none");
+    assert!(plugin.blocks);
+    // A choice settles only the finding about that volume, whichever other words the text has.
+    let choice = |volume: &str| BTreeMap::from([(volume.to_owned(), "none".to_owned())]);
+    assert!(plugin.is_settled_by(&choice("blog_rows")));
+    assert!(plugin.text.contains(" device,") && !plugin.is_settled_by(&choice("device")));
 }
 
 #[test]

@@ -45,13 +45,17 @@ impl Plan {
 
 pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     let application = application(it).await?;
-    let mut remarks = findings(it, &application)?;
+    let present = Present::read(&mut it.client, false).await?;
+    let mut choices: BTreeMap<String, String> = it.args.moving.data_from.iter().cloned().collect();
+    let is_volume = |name: &&String| present.has(ExternalKind::Volume, name);
+    let existing = it.args.moving.use_existing.iter().filter(is_volume);
+    choices.extend(existing.map(|name| (name.clone(), NONE.to_owned())));
+    let mut remarks = findings(&application, &choices)?;
     let around = around(it, &application).await?;
     let instances = instances::instances(&application, &around);
     refuse_unstoppable(it, &application, &around, &instances)?;
     let nodes = it.client.all_nodes(false).await?;
     let workers = workers(it, &nodes);
-    let present = Present::read(&mut it.client, false).await?;
     if present.of_stack(it.name).next().is_some() {
         let message = format!("the cluster has a stack `{}` already", it.name);
         return Err(Error::refused(message).hint(format!(
@@ -71,10 +75,6 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     let digests = keep(it, DIGESTS, origins.digests.file(comment))?;
     let mut stack = read(it, &[deploy.clone(), naming(digests.as_deref())].concat(), &present)?;
 
-    let mut choices: BTreeMap<String, String> = it.args.moving.data_from.iter().cloned().collect();
-    let is_volume = |name: &&String| present.has(ExternalKind::Volume, name);
-    let existing = it.args.moving.use_existing.iter().filter(is_volume);
-    choices.extend(existing.map(|name| (name.clone(), NONE.to_owned())));
     let (instances, workers, choices) = (&instances, &workers, &choices);
     let sides = Sides { application: &application, instances, stack: &stack, workers, choices };
     let volumes = data::volumes(&sides)?;
@@ -131,20 +131,17 @@ async fn application(it: &Move<'_>) -> Result<Application, Error> {
 }
 
 /// Refuses what the report says cannot move. Returns what the user has to see to.
-fn findings(it: &Move<'_>, application: &Application) -> Result<Vec<String>, Error> {
-    let flags = &it.args.moving;
-    let answered = || flags.data_from.iter().map(|(volume, _)| volume).chain(&flags.use_existing);
-    let is_open = |finding: &&Finding| {
-        let mut words = finding.text.split(|c: char| !c.is_alphanumeric() && !"_.-".contains(c));
-        !words.any(|word| answered().any(|name| name == word.trim_end_matches('.')))
-    };
+fn findings(
+    application: &Application,
+    choices: &BTreeMap<String, String>,
+) -> Result<Vec<String>, Error> {
     let told = |finding: &Finding| format!("{}:{}: {}", finding.file, finding.line, finding.text);
-    let open = || application.findings.iter().filter(is_open);
+    let open = || application.findings.iter().filter(|finding| !finding.is_settled_by(choices));
     let causes: Vec<String> = open().filter(|finding| finding.blocks).map(told).collect();
     if causes.is_empty() {
         return Ok(open().filter(|finding| finding.weight == Weight::NeedsYou).map(told).collect());
     }
-    Err(Error { causes, ..Error::refused(format!("{} cannot move as it is", it.name)) })
+    Err(Error { causes, ..Error::refused(format!("{} cannot move as it is", application.name)) })
 }
 
 async fn around(it: &Move<'_>, application: &Application) -> Result<Around, Error> {
