@@ -9,7 +9,7 @@ use cluster_compose::stack::{Stack, StackService};
 use cluster_pb::types::v1 as pb;
 use serde_json::Value;
 
-use super::instances::{Instance, Source, Worker};
+use super::instances::{Instance, Machine, Source, Worker};
 
 /// What every machine has.
 const OF_MACHINES: [&str; 9] = [
@@ -39,9 +39,11 @@ pub struct Addition {
     pub image: Option<String>,
 }
 
+/// `only_machine` is where Docker would start a service that has no container now, if it has no choice.
 pub fn additions(
     stack: &Stack,
     instances: &[Instance],
+    only_machine: Option<&Machine>,
     workers: &[Worker],
 ) -> Result<Additions, Error> {
     let mut all = Additions::default();
@@ -55,8 +57,8 @@ pub fn additions(
         let mut addition = Addition { volumes: volumes.collect(), ..Addition::default() };
         if let Some(what) = of_its_machine(member) {
             let why = format!("service {} uses {what}", member.key);
-            for instance in own() {
-                addition.workers.insert(instance.machine.needed_worker(workers, &why)?.to_owned());
+            for machine in own().map(|instance| &instance.machine).chain(only_machine) {
+                addition.workers.insert(machine.needed_worker(workers, &why)?.to_owned());
             }
             // Global services are meant for nodes that join later, too.
             if addition.workers.len() == workers.len() && member.is_global() {

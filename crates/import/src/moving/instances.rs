@@ -121,6 +121,12 @@ impl Around {
         Machine { hostname: hostname.to_owned(), address: address.to_owned(), is_local: true }
     }
 
+    /// The machine behind the socket, unless the application belongs to a Swarm with other nodes.
+    pub fn only_machine(&self) -> Option<Machine> {
+        let is_local = |node: &Value| node["ID"] == self.info["Swarm"]["NodeID"];
+        self.nodes.iter().all(is_local).then(|| self.local())
+    }
+
     fn machine(&self, node_id: &str) -> Machine {
         if self.info["Swarm"]["NodeID"] == node_id {
             return self.local();

@@ -98,7 +98,9 @@ fn plan(
     choices: &[(&str, &str)],
 ) -> Result<(Stack, Vec<Wanted>), Error> {
     let (instances, workers) = (&instances(application, around), &workers());
-    let added = additions(&stack_in(folder, &[file]), instances, workers)?.file("added");
+    let machine = around.only_machine();
+    let added =
+        additions(&stack_in(folder, &[file]), instances, machine.as_ref(), workers)?.file("added");
     let stack =
         stack_in(folder, &[Some(file), added.as_deref()].into_iter().flatten().collect::<Vec<_>>());
     let choices = &choices.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
@@ -148,6 +150,20 @@ fn a_project_keeps_its_folders_and_its_anonymous_volumes() {
     assert_eq!(task("db").constraints, ["node.hostname==one"]);
     assert!(task("web").constraints.is_empty());
     assert_eq!(task("db").restart, task("web").restart);
+}
+
+#[test]
+fn service_without_a_container_stays_on_the_machine_whose_folder_it_mounts() {
+    let file = "services:\n  db:\n    image: web:1\n    volumes: [/srv/rows:/rows]\n";
+    let constraints = |kind: Kind, around: &Around| {
+        let application = application(kind, Vec::new());
+        let (stack, _) = plan(Path::new("/none"), file, (&application, around), &[]).unwrap();
+        stack.services[0].spec.task.clone().unwrap().constraints
+    };
+    let alone = Around { nodes: Vec::new(), ..around() };
+    assert_eq!(constraints(Kind::Project, &alone), ["node.hostname==one"]);
+    // A Swarm of several nodes might start it on any of them.
+    assert!(constraints(Kind::Stack, &around()).is_empty());
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
 
     let mut deploy = words(&application)?;
     let plain = read(it, &deploy, &present)?;
-    let added = additions(&plain, &instances, &workers)?;
+    let added = additions(&plain, &instances, around.only_machine().as_ref(), &workers)?;
     remarks.extend(added.lines());
     let comment = "What Docker did without being told. Give this file to each deploy, or merge it into yours.";
     deploy.extend(naming(keep(it, ADDITIONS, added.file(comment))?.as_deref()));
