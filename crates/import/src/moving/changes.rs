@@ -5,13 +5,18 @@ use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use cluster_client::Error;
 
-use super::progress::failed;
+use super::progress::{failed, unix_ms};
 
-/// Returns up to `limit` paths, relative to `root`, that changed after `since_ms`. The outermost ones come first.
-pub fn changed_since(root: &Path, since_ms: u64, limit: usize) -> Result<Vec<PathBuf>, Error> {
+/// Returns up to `limit` paths, relative to `root`, that changed within the last `age_ms`. The outermost ones come first.
+pub fn changed_within(root: &Path, age_ms: u64, limit: usize) -> Result<Vec<PathBuf>, Error> {
+    changed_since(root, unix_ms(SystemTime::now()).saturating_sub(age_ms), limit)
+}
+
+fn changed_since(root: &Path, since_ms: u64, limit: usize) -> Result<Vec<PathBuf>, Error> {
     let mut changed = Vec::new();
     let mut folders = VecDeque::from([PathBuf::new()]);
     while let Some(folder) = folders.pop_front() {
@@ -68,5 +73,13 @@ mod tests {
         let expected = ["compose.yaml", "notes.txt", ".git/HEAD"].map(PathBuf::from);
         assert_eq!(changed_since(root, moved, 10).unwrap(), expected);
         assert_eq!(changed_since(root, moved, 2).unwrap(), expected[..2]);
+    }
+
+    #[test]
+    fn age_counts_back_from_the_clock_of_the_machine_with_the_files() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("rows"), "old").unwrap();
+        assert!(changed_within(folder.path(), 0, 10).unwrap().is_empty());
+        assert_eq!(changed_within(folder.path(), u64::MAX, 10).unwrap(), [PathBuf::from("rows")]);
     }
 }

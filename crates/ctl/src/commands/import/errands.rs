@@ -4,11 +4,12 @@
 //! be made, and runs nothing; and one that is asked ends with this program.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use cluster_client::Error;
 use cluster_compose::stack::StackService;
 use cluster_import::moving::data::Folder;
+use cluster_import::moving::progress::unix_ms;
 use cluster_import::moving::{LABEL, helper};
 use cluster_model::spec::ATTENDED_LABEL;
 use cluster_pb::control::v1::{CreateServiceRequest, ExecStart, RemoveServiceRequest};
@@ -19,7 +20,7 @@ use cluster_pb::types::v1::service_spec::Mode;
 use tokio::io::AsyncReadExt as _;
 
 use super::checks::Plan;
-use super::helper::{CHANGED, CHANGED_MAX, MIRROR, WORD};
+use super::helper::{CHANGED, CHANGED_MAX, MIRROR, WAIT, WORD};
 use super::moving::{Move, Wait};
 use crate::commands::exec::streams::Streams;
 use crate::commands::run::is_over;
@@ -122,7 +123,8 @@ fn on(node: &str) -> String {
     format!("node.hostname=={node}")
 }
 
-/// Refuses if a folder of Docker is gone, cannot be mounted, or has files that changed after `since_ms`.
+/// Refuses if a folder of Docker is gone, cannot be mounted, or has files that changed after `since_ms`, a time of
+/// this machine's clock.
 pub async fn check_folders(
     it: &mut Move<'_>,
     folders: &[Folder],
@@ -138,20 +140,23 @@ async fn run_checks(
     folders: &[Folder],
     since_ms: Option<u64>,
 ) -> Result<(), Error> {
-    let since = since_ms.unwrap_or_default().to_string();
     let job = |folder: &Folder| {
-        let task = helper_task(it, folder, [WORD, CHANGED, "/to", since.as_str()], false);
+        let task = helper_task(it, folder, &[WORD, WAIT], false);
         (format!("{} cannot be written", folder.place()), task)
     };
     let jobs = folders.iter().map(job).collect();
     let services = start(it, Mode::ReplicatedJob, jobs).await?;
-    if since_ms.is_none() {
-        return Ok(());
-    }
+    let Some(since_ms) = since_ms else { return Ok(()) };
     let mut causes = Vec::new();
     for (folder, service) in folders.iter().zip(services) {
         let place = folder.place();
-        let changed = ask(it, service).await.map_err(|error| Error {
+        // The worker's clock may differ from this machine's, so it gets an age rather than a time. The age is taken
+        // only now, when the container runs, because any delay shortens the period that is checked.
+        let age_ms = unix_ms(SystemTime::now()).saturating_sub(since_ms).to_string();
+        let args =
+            [helper::PROGRAM, WORD, CHANGED, "/to", age_ms.as_str()].map(str::to_owned).into();
+        let exec = ExecStart { target: service, args, ..Default::default() };
+        let changed = ask(it, exec).await.map_err(|error| Error {
             message: format!("looking for changed files in {place}: {error}"),
             ..error
         })?;
@@ -182,11 +187,12 @@ async fn run_copiers(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error>
     let failure =
         |folder: &Folder| format!("volume {} was not copied to {}", folder.volume, folder.place());
     let args = [WORD, MIRROR, "/from", "/to"];
-    let job = |folder: &Folder| (failure(folder), helper_task(it, folder, args, true));
+    let job = |folder: &Folder| (failure(folder), helper_task(it, folder, &args, true));
     let jobs = folders.iter().map(job).collect();
     let services = start(it, Mode::ReplicatedJob, jobs).await?;
     for (folder, service) in folders.iter().zip(services) {
-        let said = ask(it, service).await.map_err(|error| {
+        let exec = ExecStart { target: service, own_command: true, ..Default::default() };
+        let said = ask(it, exec).await.map_err(|error| {
             let causes = std::iter::once(error.message).chain(error.causes).collect();
             Error { message: failure(folder), causes, ..error }
         })?;
@@ -196,7 +202,7 @@ async fn run_copiers(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error>
 }
 
 /// A task that runs this program with Docker's folder at `/to` and, if requested, the volume at `/from`.
-fn helper_task(it: &Move<'_>, folder: &Folder, args: [&str; 4], with_volume: bool) -> pb::TaskSpec {
+fn helper_task(it: &Move<'_>, folder: &Folder, args: &[&str], with_volume: bool) -> pb::TaskSpec {
     let mount = |kind: Kind, source: &str, target: &str| pb::Mount {
         kind: kind.into(),
         source: source.to_owned(),
@@ -211,7 +217,7 @@ fn helper_task(it: &Move<'_>, folder: &Folder, args: [&str; 4], with_volume: boo
     let old = mount(Kind::Bind, &folder.path, "/to");
     let container = pb::ContainerSpec {
         image: helper::name(it.name),
-        args: args.map(str::to_owned).into(),
+        args: args.iter().copied().map(str::to_owned).collect(),
         mounts: std::iter::once(old).chain(with_volume.then_some(volume)).collect(),
         ..Default::default()
     };
@@ -300,9 +306,8 @@ async fn await_start(it: &mut Move<'_>, service: &str) -> Result<(), Error> {
     }
 }
 
-/// Runs a job's command, and returns what it printed.
-async fn ask(it: &mut Move<'_>, service: String) -> Result<String, Error> {
-    let start = ExecStart { target: service, own_command: true, ..Default::default() };
+/// Runs a command in a job's container, and returns what it printed.
+async fn ask(it: &mut Move<'_>, start: ExecStart) -> Result<String, Error> {
     let (requests, responses) = it.client.exec(start).await?;
     let ((output, mut printed), (errors, mut complaints)) =
         (tokio::io::duplex(SAID_MAX), tokio::io::duplex(SAID_MAX));

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster_client::Error;
-use cluster_import::moving::changes::changed_since;
+use cluster_import::moving::changes::changed_within;
 use cluster_import::moving::mirror::mirror;
 use cluster_import::moving::progress::failed;
 use cluster_input::quote::one_line;
@@ -20,7 +20,7 @@ pub const WAIT: &str = "wait";
 pub const PRINT: &str = "print";
 /// `FROM TO`
 pub const MIRROR: &str = "mirror";
-/// `FOLDER MILLISECONDS`: prints a line for each path that changed after that time.
+/// `FOLDER MILLISECONDS`: prints a line for each path that changed within the last so many milliseconds.
 pub const CHANGED: &str = "changed";
 /// The maximum number of paths that [`CHANGED`] prints.
 pub const CHANGED_MAX: usize = 20;
@@ -43,7 +43,7 @@ pub fn hidden_main() -> Option<i32> {
             let (size, files, removed) = (bytes(done.bytes), done.files, done.removed);
             printer.data(&format!("{size} written in {files} files, {removed} removed"))
         }),
-        [CHANGED, folder, since_ms] => print_changed(Path::new(folder), since_ms, &mut printer),
+        [CHANGED, folder, age_ms] => print_changed(Path::new(folder), age_ms, &mut printer),
         _ => Err(Error::usage("only `clusterctl import docker` runs this")),
     };
     Some(done.map_or_else(
@@ -55,9 +55,9 @@ pub fn hidden_main() -> Option<i32> {
     ))
 }
 
-fn print_changed(folder: &Path, since_ms: &str, printer: &mut Printer) -> Result<(), Error> {
-    let since_ms = since_ms.parse::<u64>().map_err(|error| Error::caused(&error))?;
-    for path in changed_since(folder, since_ms, CHANGED_MAX)? {
+fn print_changed(folder: &Path, age_ms: &str, printer: &mut Printer) -> Result<(), Error> {
+    let age_ms = age_ms.parse::<u64>().map_err(|error| Error::caused(&error))?;
+    for path in changed_within(folder, age_ms, CHANGED_MAX)? {
         printer.data(&one_line(&path.display().to_string()))?;
     }
     Ok(())
