@@ -97,7 +97,7 @@ pub struct Image {
     pub name: String,
     /// `sha256:…`, if the machine behind the socket has it.
     pub id: Option<String>,
-    /// Docker knows a digest of it, so it came from a registry or went to one.
+    /// Docker knows a digest of it, so it may have come from a registry or gone to one.
     pub is_in_registry: bool,
 }
 

@@ -11,6 +11,7 @@
 //! What never lives here: calls to a cluster, and printing.
 
 mod application;
+pub mod digests;
 mod disk;
 mod draft;
 mod drift;

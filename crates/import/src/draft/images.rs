@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::Writer;
+use crate::digests::{RepoDigest, repo_digest};
 use crate::fields::{items, text};
 use crate::{Image, Weight};
 
@@ -11,7 +12,7 @@ pub fn add(writer: &mut Writer<'_>, name: &str, image: &Value) {
     if writer.application.images.iter().any(|known| known.name == name) {
         return;
     }
-    let is_in_registry = name.contains('@') || digest(name, image).is_some();
+    let is_in_registry = name.contains('@') || repo_digest(name, image).is_some();
     let id = image["Id"].as_str().map(str::to_owned);
     if !is_in_registry && id.is_none() {
         let text = format!(
@@ -72,13 +73,10 @@ pub fn of_container(writer: &mut Writer<'_>, name: &str, image: &Value) -> Strin
 
 /// The one that the image's registry gave it.
 fn digest<'a>(name: &str, image: &'a Value) -> Option<&'a str> {
-    let untagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    let repository = untagged.map_or(name, |(repository, _)| repository);
-    let short = repository.trim_start_matches("docker.io/").trim_start_matches("library/");
-    let known = items(&image["RepoDigests"]).iter().filter_map(|one| text(one).split_once('@'));
-    // With containerd's store, images that were only built have one too: their id.
-    let mut known = known.filter(|(_, digest)| image["Id"] != *digest);
-    known.find(|(known, _)| *known == short).map(|(_, digest)| digest)
+    match repo_digest(name, image)? {
+        RepoDigest::Published(digest) => Some(digest),
+        RepoDigest::Unconfirmed(_) => None,
+    }
 }
 
 /// Unless it is Docker Hub.

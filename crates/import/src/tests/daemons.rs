@@ -59,6 +59,25 @@ fn a_tag_that_leads_to_a_later_image_needs_the_user() {
 }
 
 #[test]
+fn digest_that_equals_the_id_counts_if_docker_has_pulled_the_image() {
+    let name = "registry.test/team/app:latest";
+    let with = |identity: Value| {
+        let image = json!({
+            "Id": "sha256:aa", "RepoTags": [name], "RepoDigests": ["registry.test/team/app@sha256:aa"],
+            "Identity": identity,
+        });
+        let containers = vec![container("one", json!({"Config": {"Image": name}}))];
+        let images = [(name.to_owned(), image.clone()), ("sha256:aa".to_owned(), image)].into();
+        let (one, file) = one(&Snapshot { containers, images, ..docker() });
+        assert!(texts(&one).contains("registry login registry.test"), "{}", texts(&one));
+        file.contains("app:latest@sha256:aa")
+    };
+    assert!(with(json!({"Pull": [{"Repository": "registry.test/team/app"}]})));
+    assert!(!with(json!({"Pull": [{"Repository": "docker.io/library/other"}]})));
+    assert!(!with(Value::Null));
+}
+
+#[test]
 fn an_overlay_network_has_ipv4_whatever_docker_28_says() {
     let mut docker = Snapshot { services: vec![service("shop", "web", json!({}))], ..docker() };
     docker.networks[0]["EnableIPv4"] = json!(false);

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 
+use crate::digests::is_public;
 use crate::engine::{Error, Host, Reader};
 
 #[test]
@@ -54,4 +56,37 @@ async fn refusals_other_servers_and_silence_are_told_apart() {
     assert!(matches!(page, Error::Unreadable { .. }), "{page}");
     assert!(matches!(open(Some("SSH-2.0\r\n")).await, Error::Broken { .. }));
     assert!(matches!(open(None).await, Error::Silent { .. }));
+}
+
+/// Serves these answers by their paths, and status 500 for all others.
+async fn serve(folder: &std::path::Path, answers: Value) -> Reader {
+    let path = folder.join("docker.sock");
+    let listener = UnixListener::bind(&path).unwrap();
+    tokio::spawn(async move {
+        loop {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(socket.read_u8().await.unwrap());
+            }
+            let head = String::from_utf8(head).unwrap();
+            let body = &answers[head.split(' ').nth(1).unwrap()];
+            let status = if body.is_null() { 500 } else { 200 };
+            let answer = format!("HTTP/1.0 {status} Any\r\n\r\n{body}");
+            socket.write_all(answer.as_bytes()).await.unwrap();
+        }
+    });
+    Reader::open(Host::Unix(path), Duration::from_secs(60)).await.unwrap()
+}
+
+#[tokio::test]
+async fn registry_is_asked_for_the_digest_rather_than_the_tag() {
+    let folder = tempfile::tempdir().unwrap();
+    let answers = json!({
+        "/version": {},
+        "/distribution/postgres:17@sha256:aa/json": {"Descriptor": {"digest": "sha256:aa"}},
+    });
+    let docker = serve(folder.path(), answers).await;
+    assert!(is_public(&docker, "postgres:17", "sha256:aa").await);
+    assert!(!is_public(&docker, "postgres:17", "sha256:bb").await);
 }

@@ -70,7 +70,7 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     remarks.extend(added.lines());
     let comment = "What Docker did without being told. Give this file to each deploy, or merge it into yours.";
     deploy.extend(naming(keep(it, ADDITIONS, added.file(comment))?.as_deref()));
-    let origins = images::origins(it, &plain, &application).await?;
+    let origins = Box::pin(images::origins(it, &plain, &application)).await?;
     let comment = "The images that ran on Docker. Only the move uses this file.";
     let digests = keep(it, DIGESTS, origins.digests.file(comment))?;
     let mut stack = read(it, &[deploy.clone(), naming(digests.as_deref())].concat(), &present)?;
@@ -103,6 +103,11 @@ pub async fn again(it: &mut Move<'_>, earlier: &Plan) -> Result<Plan, Error> {
         let members = plan.application.members.iter();
         members.map(|member| serde_json::json!([member.id, member.json["Spec"]])).collect()
     };
+    if let Some(name) = now.unpublished.keys().find(|name| !earlier.unpublished.contains_key(*name))
+    {
+        let message = format!("image {name} is no longer found in its registry");
+        return Err(Error::refused(message).hint("repeat the command; it keeps what still fits"));
+    }
     if now.folders().eq(earlier.folders()) && specs(&now) == specs(earlier) {
         return Ok(now);
     }

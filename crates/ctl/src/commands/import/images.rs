@@ -7,13 +7,16 @@ use std::time::Duration;
 use cluster_client::Error;
 use cluster_compose::stack::Stack;
 use cluster_import::Application;
+use cluster_import::digests::{RepoDigest, is_public, repo_digest};
 use cluster_import::engine::escaped;
 use cluster_import::moving::additions::{Addition, Additions, container};
 use cluster_import::moving::data::Folder;
 use cluster_import::moving::progress::Stored as _;
-use cluster_import::moving::{helper, items, text};
+use cluster_import::moving::{helper, text};
 use cluster_model::registry::repository;
-use cluster_pb::control::v1::{ListImagesRequest, NodeImages, RemoveImagesRequest};
+use cluster_pb::control::v1::{
+    ListImagesRequest, NodeImages, RemoveImagesRequest, ResolveImageRequest,
+};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
@@ -39,7 +42,7 @@ pub async fn inspect(it: &Move<'_>, image: &str) -> Result<Option<Value>, Error>
 }
 
 pub async fn origins(
-    it: &Move<'_>,
+    it: &mut Move<'_>,
     stack: &Stack,
     application: &Application,
 ) -> Result<Origins, Error> {
@@ -59,16 +62,15 @@ pub async fn origins(
             image => image,
         };
         let Some(image) = image else { continue };
-        let mut digests = items(&image["RepoDigests"])
-            .iter()
-            .map(text)
-            // With containerd's store, images that were only built have one too: their id.
-            .filter(|known| !known.ends_with(text(&image["Id"])));
-        match digests
-            .find(|known| repository(known) == repository(name))
-            .and_then(|it| it.split_once('@'))
-        {
-            Some((_, digest)) => {
+        let digest = match repo_digest(name, &image) {
+            Some(RepoDigest::Published(digest)) => Some(digest),
+            Some(RepoDigest::Unconfirmed(digest)) => {
+                is_in_registry(it, name, digest).await?.then_some(digest)
+            }
+            None => None,
+        };
+        match digest {
+            Some(digest) => {
                 let pinned =
                     Addition { image: Some(format!("{name}@{digest}")), ..Addition::default() };
                 origins.digests.0.insert(member.key.clone(), pinned);
@@ -84,6 +86,16 @@ pub async fn origins(
     Ok(origins)
 }
 
+/// Docker can ask for any digest, but has no login. The workers have the cluster's logins, but only look up tags.
+async fn is_in_registry(it: &mut Move<'_>, name: &str, digest: &str) -> Result<bool, Error> {
+    if is_public(&it.docker, name, digest).await {
+        return Ok(true);
+    }
+    let request = ResolveImageRequest { image: name.to_owned(), credentials: None };
+    let found = it.client.resolve_image(request).await?;
+    Ok(!found.loaded && found.digest == digest)
+}
+
 /// Hands the workers what no registry has, unless an earlier attempt did.
 pub async fn load(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
     let mut copies = it.copies()?;
@@ -94,7 +106,7 @@ pub async fn load(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
         }
         let sent = send(it, name).await;
         sent.map_err(|error| Error { message: format!("image {name}: {error}"), ..error })?;
-        it.say(format!("image {name} is loaded on the workers that are ready"));
+        it.say(format!("image {name} is loaded on the workers that are ready; deploys do not ask a registry for this name"));
         if let Some(digest) = digest_everywhere(it, name).await? {
             if loaded.is_some_and(|(_, before)| before != digest) {
                 it.say(format!("notice: on the workers, {name} was another image until now"));
