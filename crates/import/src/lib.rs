@@ -19,6 +19,7 @@ pub mod engine;
 mod fields;
 pub mod files;
 mod group;
+mod layer_files;
 pub mod moving;
 mod neighbours;
 mod review;

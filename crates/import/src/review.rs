@@ -11,7 +11,9 @@ use crate::draft::Remark;
 use crate::drift::{self, Side};
 use crate::files::Origin;
 use crate::tree::{block, nearest};
-use crate::{Application, Draft, Finding, Snapshot, Topic, Weight, neighbours, unmounted};
+use crate::{
+    Application, Draft, Finding, Snapshot, Topic, Weight, layer_files, neighbours, unmounted,
+};
 
 const REFUSALS_MAX: usize = 200;
 
@@ -61,6 +63,7 @@ impl Review<'_> {
                 missing.chain(notices).map(|(weight, it)| of_reader(application, weight, &it)),
             );
             remarks.extend(neighbours::remarks_on_stack(application, root, stack));
+            remarks.extend(layer_files::remarks(application, self.docker, stack, is_project));
             if is_project && let Some((running, tree)) = self.running(&mut read) {
                 let (running, files) =
                     (Side { root: &tree, stack: &running }, Side { root, stack });

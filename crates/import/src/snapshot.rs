@@ -7,6 +7,8 @@ use serde_json::Value;
 
 use crate::engine::{Error, Reader, escaped};
 use crate::fields::{items, text};
+use crate::group::PROJECT;
+use crate::layer_files::written_files;
 
 const REQUESTS_AT_ONCE: usize = 8;
 /// Only the containers of a Swarm's tasks have it.
@@ -25,6 +27,8 @@ pub struct Snapshot {
     pub volumes: Vec<Value>,
     /// Without those of tasks.
     pub containers: Vec<Value>,
+    /// The files that containers have outside their mounts, or why Docker did not list them, by the containers' ids.
+    pub layer_files: BTreeMap<String, Result<Vec<String>, String>>,
     /// By each name and id that a service or container uses.
     pub images: BTreeMap<String, Value>,
 }
@@ -66,6 +70,7 @@ impl Snapshot {
         let containers = each(docker, "/containers/", own.map(|one| text(&one["Id"])), "/json");
         all.containers = containers.await?.into_values().collect();
         add_given_macs(docker, &mut all.containers).await;
+        all.layer_files = layer_files(docker, &all.containers).await;
 
         // The list lacks the Swarm's own ids of `host` and `bridge`.
         let wanted = all.services.iter().flat_map(attachments).map(|one| text(&one["Target"]));
@@ -190,6 +195,28 @@ async fn add_given_macs(docker: &Reader, containers: &mut [Value]) {
             config.insert("MacAddress".to_owned(), mac.clone());
         }
     }
+}
+
+/// Docker may have to walk a container's whole file system for this, so stopped containers outside projects are skipped,
+/// and a failure does not end the import.
+async fn layer_files(
+    docker: &Reader,
+    containers: &[Value],
+) -> BTreeMap<String, Result<Vec<String>, String>> {
+    let mut requests = Vec::new();
+    for container in containers {
+        if container["State"]["Running"] == true
+            || container["Config"]["Labels"][PROJECT].is_string()
+        {
+            requests.push(async move {
+                let id = text(&container["Id"]);
+                let changes = docker.get(&format!("/containers/{}/changes", escaped(id))).await;
+                let files = changes.map(|changes| written_files(container, &changes));
+                (id.to_owned(), files.map_err(|error| error.to_string()))
+            });
+        }
+    }
+    stream::iter(requests).buffer_unordered(REQUESTS_AT_ONCE).collect().await
 }
 
 /// Objects by their names, without those that Docker does not have.

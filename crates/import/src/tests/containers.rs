@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::{container, deployed, docker, finding, import, merged, read, tree_of, without_effect};
 use crate::Snapshot;
+use crate::layer_files::written_files;
 use crate::moving::data::{self, Sides};
 use crate::moving::instances::Worker;
 
@@ -242,4 +243,37 @@ fn a_served_loopback_port_blocks_the_move_until_the_file_is_changed() {
         let blog = import(&docker, "blog", &folder.path().join("import"));
         assert_eq!(blog.findings.iter().any(|it| it.blocks), blocks, "{:#?}", blog.findings);
     }
+}
+
+#[test]
+fn copied_secret_blocks_a_project_without_files_until_the_written_file_has_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let mounts = json!([{"Type": "bind", "Source": "/srv", "Destination": "/mnt/srv", "RW": true}]);
+    let web = of_blog(folder.path(), "web", 1, json!({"Mounts": mounts}));
+    let changes = [
+        ("/run", 0),
+        ("/run/secrets", 1),
+        ("/run/secrets/token", 1),
+        ("/run/web.pid", 1),
+        ("/inline", 1),
+        ("/etc", 0),
+        ("/etc/motd", 2),
+        ("/mnt", 0),
+        ("/mnt/srv", 1),
+    ];
+    let changes = changes.map(|(path, kind)| json!({"Path": path, "Kind": kind}));
+    let files = written_files(&web, &json!(changes));
+    assert_eq!(files, ["/run/secrets/token", "/inline"]);
+
+    let layer_files = [(web["Id"].as_str().unwrap().to_owned(), Ok(files))].into();
+    let docker = Snapshot { layer_files, ..with_blog(vec![web]) };
+    let blog = import(&docker, "blog", &folder.path().join("import"));
+    assert!(finding(&blog, "docker cp blog-web-1:/run/secrets/token").0.blocks);
+    assert!(!finding(&blog, "do not move: /inline;").0.blocks);
+
+    let text = fs::read_to_string(&blog.files[0]).unwrap();
+    let text = text.replace("\n  web:\n", "\n  web:\n    secrets: [token]\n");
+    fs::write(&blog.files[0], text + "secrets: {token: {external: true}}\n").unwrap();
+    let blog = import(&docker, "blog", &folder.path().join("import"));
+    assert!(blog.findings.iter().all(|it| !it.blocks), "{:#?}", blog.findings);
 }

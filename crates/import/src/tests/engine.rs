@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 
+use crate::Snapshot;
 use crate::digests::is_public;
 use crate::engine::{Error, Host, Reader};
 
@@ -89,4 +90,19 @@ async fn registry_is_asked_for_the_digest_rather_than_the_tag() {
     let docker = serve(folder.path(), answers).await;
     assert!(is_public(&docker, "postgres:17", "sha256:aa").await);
     assert!(!is_public(&docker, "postgres:17", "sha256:bb").await);
+}
+
+#[tokio::test]
+async fn snapshot_has_the_files_of_layers_and_survives_a_failure_to_list_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let answers = json!({
+        "/version": {}, "/info": {}, "/networks": [], "/volumes": {},
+        "/containers/json?all=1": [{"Id": "a"}, {"Id": "b"}],
+        "/containers/a/json": {"Id": "a", "State": {"Running": true}},
+        "/containers/b/json": {"Id": "b", "State": {"Running": true}},
+        "/containers/a/changes": [{"Path": "/inline", "Kind": 1}],
+    });
+    let snapshot = Snapshot::read(&serve(folder.path(), answers).await).await.unwrap();
+    assert_eq!(snapshot.layer_files["a"], Ok(vec!["/inline".to_owned()]));
+    assert!(snapshot.layer_files["b"].is_err());
 }
