@@ -15,6 +15,7 @@ mod ledger;
 mod memory;
 mod metrics;
 mod networks;
+mod postgres;
 mod power;
 mod reset;
 mod steps;
@@ -70,11 +71,13 @@ impl Args {
 struct Drill<'a> {
     lab: &'a VmLab,
     upgrade: Option<&'a Path>,
+    /// Multiplies all timeouts, for steps with a slow workload.
+    timeout_factor: u32,
 }
 
 pub fn run(folder: &Path, args: &Args) -> Result<()> {
     let lab = VmLab::open(folder)?;
-    let drill = Drill { lab: &lab, upgrade: args.upgrade.as_deref() };
+    let drill = Drill { lab: &lab, upgrade: args.upgrade.as_deref(), timeout_factor: 1 };
     let mut phases = Phases::new();
     let outcome = run_steps(&drill, args, &mut phases);
     println!("{}", phases.summary());

@@ -28,7 +28,27 @@ const DROP_IN: &str = "/etc/systemd/system/cluster-manager.service.d/drill.conf"
 pub(super) fn sftp(drill: &Drill<'_>) -> Result<()> {
     let begin = Instant::now();
     let ledger = Ledger::create(drill, "")?;
-    let saved = ledger.write()?.number;
+    let saved = ledger.write()?;
+    use_sftp_target(drill)?;
+    drill.ctl(&format!("volume backup --quiet {NAME}/1"))?;
+    report(begin, "the volume is backed up");
+
+    let time = drill.shell(&ledger.home()?, "date --utc +%FT%TZ")?;
+    ledger.write()?;
+    drill.exec(NAME, "rm /data/random")?;
+    drill.ctl(&format!("volume restore {} --yes --at {time} {NAME}/1", drill.wait_options()))?;
+    let next = ledger.write()?;
+    ensure!(next == saved + 1, "the backup had {saved} writes, but the next one is number {next}");
+    ledger.verify()?;
+    report(begin, "the volume is restored, and its data is intact");
+
+    wait_for_state(drill, SERVER, "/home/drill/backups")?;
+    report(begin, "the manager has stored its state over SFTP");
+    Ok(())
+}
+
+/// Makes an empty directory on the first manager the cluster's backup target.
+pub(super) fn use_sftp_target(drill: &Drill<'_>) -> Result<()> {
     let address = drill.lab.machine(SERVER)?.address();
     let credentials = tempfile::NamedTempFile::new().context("creating a file")?;
     fs::write(&credentials, drill.shell(SERVER, &format!("address={address}; {ACCOUNT}"))?)
@@ -39,20 +59,6 @@ pub(super) fn sftp(drill: &Drill<'_>) -> Result<()> {
     )?;
     let target = format!("sftp:drill@{address}:/home/drill/backups");
     drill.ctl(&format!("cluster update --backup-to {target} --backup-credentials sftp"))?;
-    drill.ctl(&format!("volume backup --quiet {NAME}/1"))?;
-    report(begin, "the volume is backed up");
-
-    let time = drill.shell(&ledger.home()?, "date --utc +%FT%TZ")?;
-    ledger.write()?;
-    drill.exec(NAME, "rm /data/random")?;
-    drill.ctl(&format!("volume restore {} --yes --at {time} {NAME}/1", drill.wait_options()))?;
-    let next = ledger.write()?.number;
-    ensure!(next == saved + 1, "the backup had {saved} writes, but the next one is number {next}");
-    ledger.verify()?;
-    report(begin, "the volume is restored, and its data is intact");
-
-    wait_for_state(drill, SERVER, "/home/drill/backups")?;
-    report(begin, "the manager has stored its state over SFTP");
     Ok(())
 }
 

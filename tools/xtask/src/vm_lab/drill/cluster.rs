@@ -97,6 +97,23 @@ impl Drill<'_> {
         form::workers(self.lab).cloned().collect()
     }
 
+    /// The workers whose machines have power.
+    pub(super) fn powered_workers(&self) -> Vec<Machine> {
+        let workers = self.workers();
+        let powered = self.lab.status().into_iter().filter(|status| status.pid.is_some());
+        powered.map(|status| status.machine).filter(|machine| workers.contains(machine)).collect()
+    }
+
+    /// The first part of a volume, as `volume inspect` shows it.
+    pub(super) fn part(&self, volume: &str) -> Result<Value> {
+        Ok(self.json(&format!("volume inspect {volume}"))?["parts"][0].take())
+    }
+
+    /// The name of the worker that has the first part of a volume.
+    pub(super) fn home(&self, volume: &str) -> Result<String> {
+        text(&self.part(volume)?["node"])
+    }
+
     /// The first worker that does not have this name.
     pub(super) fn other_worker(&self, name: &str) -> Result<String> {
         let mut names = form::workers(self.lab).map(Machine::name);
@@ -110,12 +127,24 @@ impl Drill<'_> {
         self.wait_ready()
     }
 
+    /// Reboots a machine, and waits until it is back and all nodes are ready.
+    pub(super) fn reboot(&self, name: &str) -> Result<()> {
+        let boot_id = || self.shell(name, "cat /proc/sys/kernel/random/boot_id");
+        let old_boot = boot_id()?;
+        self.lab.reboot(name)?;
+        self.retry("the next boot", || {
+            ensure!(boot_id()? != old_boot, "{name} has not shut down");
+            Ok(())
+        })?;
+        self.wait_ready()
+    }
+
     pub(super) fn wait_ready(&self) -> Result<()> {
         form::wait_ready(self.lab, self.timeout())
     }
 
     pub(super) fn timeout(&self) -> Duration {
-        TIMEOUT * self.lab.accelerator().patience().min(4)
+        TIMEOUT * self.lab.accelerator().patience().min(4) * self.timeout_factor
     }
 
     /// Repeats `act` until it succeeds, or returns its last error after the timeout.

@@ -5,7 +5,7 @@
 //! count on a file with gaps.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -14,7 +14,7 @@ use crate::cluster::ask_within;
 
 use super::super::visit;
 use super::Drill;
-use super::cluster::{TOOLS, text};
+use super::cluster::TOOLS;
 
 /// The name of both the service and its volume.
 pub(super) const NAME: &str = "ledger";
@@ -26,13 +26,6 @@ pub(super) struct Ledger<'a> {
     drill: &'a Drill<'a>,
     /// Of a file with random bytes, which never changes.
     checksum: String,
-}
-
-/// A write that the service has acknowledged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Write {
-    pub(super) number: u64,
-    pub(super) at: Instant,
 }
 
 impl<'a> Ledger<'a> {
@@ -50,47 +43,39 @@ impl<'a> Ledger<'a> {
 
     /// The volume's part, as `volume inspect` shows it.
     pub(super) fn part(&self) -> Result<Value> {
-        Ok(self.drill.json(&format!("volume inspect {NAME}"))?["parts"][0].take())
+        self.drill.part(NAME)
     }
 
     pub(super) fn home(&self) -> Result<String> {
-        text(&self.part()?["node"])
+        self.drill.home(NAME)
     }
 
-    /// Waits until a write is acknowledged.
-    pub(super) fn write(&self) -> Result<Write> {
+    /// Waits until a write is acknowledged, and returns its number.
+    pub(super) fn write(&self) -> Result<u64> {
         self.drill.retry("an acknowledged write", || self.try_write())
     }
 
     /// Tries each worker that has power.
-    fn try_write(&self) -> Result<Write> {
-        let (lab, workers) = (self.drill.lab, self.drill.workers());
-        let powered = lab.status().into_iter().filter(|status| status.pid.is_some());
+    fn try_write(&self) -> Result<u64> {
         let mut outcome = Err(anyhow::anyhow!("no worker has power"));
-        for worker in powered.map(|status| status.machine).filter(|it| workers.contains(it)) {
+        for worker in self.drill.powered_workers() {
             let address = SocketAddr::from((worker.address(), PORT));
-            match lab.inside(|| ask_within(address, "/count", WRITE_TIMEOUT))? {
-                Ok(body) => return Ok(Write { number: body.trim().parse()?, at: Instant::now() }),
+            match self.drill.lab.inside(|| ask_within(address, "/count", WRITE_TIMEOUT))? {
+                Ok(body) => return Ok(body.trim().parse()?),
                 Err(error) => outcome = Err(error).with_context(|| format!("asking {address}")),
             }
         }
         outcome
     }
 
-    /// Writes before, during and after `act`, and then verifies the random file. Returns the
-    /// acknowledged writes that were lost.
-    pub(super) fn lost_during(&self, act: impl FnOnce() -> Result<()>) -> Result<Vec<Write>> {
+    /// Writes before, during and after `act`, and then verifies the random file.
+    pub(super) fn loses_nothing_during(&self, act: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut writes = vec![self.write()?];
         visit::repeat_during(|| writes.extend(self.try_write()), act)?;
         writes.push(self.write()?);
         self.verify()?;
         let lost = lost(&writes);
         println!("    {} writes were acknowledged, and {} of them lost", writes.len(), lost.len());
-        Ok(lost)
-    }
-
-    pub(super) fn loses_nothing_during(&self, act: impl FnOnce() -> Result<()>) -> Result<()> {
-        let lost: Vec<u64> = self.lost_during(act)?.iter().map(|write| write.number).collect();
         ensure!(lost.is_empty(), "acknowledged writes were lost: {lost:?}");
         Ok(())
     }
@@ -103,9 +88,8 @@ impl<'a> Ledger<'a> {
 }
 
 /// The writes after which the counter went back to their number or below.
-fn lost(writes: &[Write]) -> Vec<Write> {
-    let is_lost =
-        |index: usize| writes[index + 1..].iter().any(|it| it.number <= writes[index].number);
+fn lost(writes: &[u64]) -> Vec<u64> {
+    let is_lost = |index: usize| writes[index + 1..].iter().any(|later| *later <= writes[index]);
     (0..writes.len()).filter(|index| is_lost(*index)).map(|index| writes[index]).collect()
 }
 
@@ -113,16 +97,10 @@ fn lost(writes: &[Write]) -> Vec<Write> {
 mod tests {
     use super::*;
 
-    fn lost_numbers(numbers: &[u64]) -> Vec<u64> {
-        let at = Instant::now();
-        let writes: Vec<Write> = numbers.iter().map(|&number| Write { number, at }).collect();
-        lost(&writes).iter().map(|write| write.number).collect()
-    }
-
     #[test]
     fn repeated_numbers_are_lost_writes_but_gaps_are_only_lost_answers() {
-        assert_eq!(lost_numbers(&[1, 2, 4, 5]), [0; 0]);
-        assert_eq!(lost_numbers(&[1, 2, 2]), [2]);
-        assert_eq!(lost_numbers(&[1, 2, 3, 4, 2]), [2, 3, 4]);
+        assert_eq!(lost(&[1, 2, 4, 5]), [0; 0]);
+        assert_eq!(lost(&[1, 2, 2]), [2]);
+        assert_eq!(lost(&[1, 2, 3, 4, 2]), [2, 3, 4]);
     }
 }

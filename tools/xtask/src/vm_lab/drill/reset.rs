@@ -17,8 +17,11 @@ pub(super) fn machines(drill: &Drill<'_>) -> Result<()> {
     drill.wait_ready()
 }
 
-/// Removes all objects from the cluster, each kind before those that it may use.
+/// Ends drains, and removes all objects from the cluster, each kind before those that it may use.
 pub(super) fn cluster(drill: &Drill<'_>) -> Result<()> {
+    for node in drill.list("node ls")?.iter().filter(|node| node["availability"] == "drain") {
+        drill.ctl(&format!("node undrain {}", text(&node["name"])?))?;
+    }
     if drill.json("cluster info")?["data"]["backup_to"] != "" {
         let off = ["cluster", "update", "--backup-to", "off", "--backup-credentials", ""];
         form::ctl_output(drill.lab, &off)?;

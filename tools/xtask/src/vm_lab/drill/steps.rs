@@ -3,8 +3,8 @@
 use anyhow::Result;
 
 use super::{
-    Drill, backup, confinement, connections, disk, docker, memory, metrics, networks, power, tour,
-    upgrade, volumes,
+    Drill, backup, confinement, connections, disk, docker, memory, metrics, networks, postgres,
+    power, tour, upgrade, volumes,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -35,8 +35,6 @@ pub(super) enum Step {
     StateBackup,
     /// A volume moves under writes, and then its new home loses power.
     Move,
-    /// A second copy becomes current, and takes over when the home loses power.
-    Takeover,
     /// The home of a volume with a second copy shuts down under writes.
     Shutdown,
     /// The home of a volume reboots under writes.
@@ -51,6 +49,9 @@ pub(super) enum Step {
     Upgrade,
     /// Restarts of nftables, systemd-networkd and systemd, as system updates cause them.
     SystemUpdate,
+    /// PostgreSQL with a second copy goes through reboots, drains, an upgrade, a restore and a power
+    /// cut, under inserts.
+    Postgres,
     /// No free byte on a worker's disk.
     WorkerDisk,
     /// No free byte on a manager's disk.
@@ -88,7 +89,6 @@ impl Step {
             Self::Backup => ("backup", backup::sftp),
             Self::StateBackup => ("state-backup", backup::directory),
             Self::Move => ("move", volumes::moved),
-            Self::Takeover => ("takeover", volumes::takeover),
             Self::Shutdown => ("shutdown", volumes::shutdown),
             Self::Reboot => ("reboot", volumes::reboot),
             Self::Worker => ("worker", power::worker),
@@ -96,6 +96,7 @@ impl Step {
             Self::Blackout => ("blackout", power::blackout),
             Self::Upgrade => ("upgrade", upgrade::packages),
             Self::SystemUpdate => ("system-update", upgrade::system),
+            Self::Postgres => ("postgres", postgres::run),
             Self::WorkerDisk => ("worker-disk", disk::worker),
             Self::ManagerDisk => ("manager-disk", disk::manager),
         }

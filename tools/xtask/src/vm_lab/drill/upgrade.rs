@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use cluster_vmlab::{Accelerator, Machine, Role};
+use cluster_vmlab::{Accelerator, Machine};
 
 use crate::cargo;
 
@@ -27,25 +27,41 @@ const CONTAINERS: &str = "for pid in $(pgrep -x 'web|cluster-shim'); do \
      echo \"$pid $(cut -d ' ' -f 22 /proc/$pid/stat) $(cat /proc/$pid/comm)\"; done";
 
 pub(super) fn packages(drill: &Drill<'_>) -> Result<()> {
-    let packages = match drill.upgrade {
-        Some(folder) => form::Packages::find(folder)?,
-        None => newer(drill)?,
-    };
-    let upgrade_all = |role| {
-        let mut machines = drill.lab.machines().iter().filter(|machine| machine.role == role);
-        machines.try_for_each(|machine| upgrade(drill, machine, &packages))
-    };
-    // This follows docs/upgrades.md: managers first, and a longer lease while slow workers restart.
+    let packages = newer_packages(drill)?;
+    let containers = |machine: &Machine| drill.lab.script(&machine.name(), CONTAINERS);
     under_load(drill, "the upgrade", || {
-        upgrade_all(Role::Manager)?;
-        let lease_ms = drill.json("cluster info")?["lease_ms"].clone();
-        if drill.lab.accelerator() == Accelerator::Emulation {
-            drill.ctl(&format!("cluster update --lease {LEASE_DURING_UPGRADE}"))?;
-        }
-        let upgraded = upgrade_all(Role::Worker);
-        drill.ctl(&format!("cluster update --lease {lease_ms}ms"))?;
-        upgraded
+        roll_out(drill, |machine| {
+            let before = containers(machine)?;
+            install(drill, machine, &packages)?;
+            let (name, after) = (machine.name(), containers(machine)?);
+            ensure!(
+                before == after,
+                "{name}: the upgrade touched containers:\n{before}became\n{after}"
+            );
+            Ok(())
+        })
     })
+}
+
+/// The packages of `--upgrade`, or else the installed ones with a higher version.
+pub(super) fn newer_packages(drill: &Drill<'_>) -> Result<form::Packages> {
+    match drill.upgrade {
+        Some(folder) => form::Packages::find(folder),
+        None => newer(drill),
+    }
+}
+
+/// Calls `upgrade` for each machine as docs/upgrades.md says: managers first, and with a longer lease
+/// while slow workers restart.
+pub(super) fn roll_out(drill: &Drill<'_>, upgrade: impl Fn(&Machine) -> Result<()>) -> Result<()> {
+    form::managers(drill.lab).try_for_each(&upgrade)?;
+    let lease_ms = drill.json("cluster info")?["lease_ms"].clone();
+    if drill.lab.accelerator() == Accelerator::Emulation {
+        drill.ctl(&format!("cluster update --lease {LEASE_DURING_UPGRADE}"))?;
+    }
+    let upgraded = form::workers(drill.lab).try_for_each(upgrade);
+    drill.ctl(&format!("cluster update --lease {lease_ms}ms"))?;
+    upgraded
 }
 
 /// Debian's nftables service flushes all rules when it starts.
@@ -90,14 +106,19 @@ fn under_load(drill: &Drill<'_>, what: &str, act: impl FnOnce() -> Result<()>) -
     ensure_untouched(&tasks, &drill.running_tasks(SERVICE)?, what)
 }
 
-fn upgrade(drill: &Drill<'_>, machine: &Machine, packages: &form::Packages) -> Result<()> {
+/// Installs the packages on one machine, and checks that its daemon was restarted.
+pub(super) fn install(
+    drill: &Drill<'_>,
+    machine: &Machine,
+    packages: &form::Packages,
+) -> Result<()> {
     let (lab, name, unit) = (drill.lab, machine.name(), form::package(machine.role));
     let files = packages.of(machine.role)?;
     let paths: Vec<&Path> = files.iter().map(|file| file.as_path()).collect();
     lab.script(&name, "rm -rf /root/upgrade && mkdir /root/upgrade")?;
     lab.copy(&name, &paths, "/root/upgrade")?;
     let pid = format!("systemctl show --property MainPID --value {unit}");
-    let (containers, daemon) = (lab.script(&name, CONTAINERS)?, lab.script(&name, &pid)?);
+    let daemon = lab.script(&name, &pid)?;
     let begin = Instant::now();
     let said = lab.script(&name, "dpkg --install /root/upgrade/*.deb 2>&1")?;
     let took = begin.elapsed();
@@ -107,25 +128,11 @@ fn upgrade(drill: &Drill<'_>, machine: &Machine, packages: &form::Packages) -> R
     ensure!(active.trim() == "active", "{name}: {unit} is {}; dpkg said:\n{said}", active.trim());
     let daemon_now = lab.script(&name, &pid)?;
     ensure!(daemon != daemon_now, "{name}: the upgrade did not restart {unit}; dpkg said:\n{said}");
-    let containers_now = lab.script(&name, CONTAINERS)?;
-    ensure!(
-        containers == containers_now,
-        "{name}: the upgrade touched containers:\n{containers}became\n{containers_now}"
-    );
     let version =
         lab.script(&name, &format!("dpkg-query --show --showformat '${{Version}}' {unit}"))?;
     let wanted = field(files[0], "Version")?;
     ensure!(version == wanted, "{name} has {unit} {version} and not {wanted}");
-    let shown = match machine.role {
-        Role::Manager => String::new(),
-        Role::Worker => {
-            format!(", its {} processes of containers as before", containers.lines().count())
-        }
-    };
-    report(
-        begin,
-        &format!("{name} has {unit} {version} (dpkg took {:.1} s){shown}", took.as_secs_f64()),
-    );
+    report(begin, &format!("{name} has {unit} {version} (dpkg took {:.1} s)", took.as_secs_f64()));
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! A volume under writes, while it moves and while its home fails or reboots.
+//! A volume under writes, while it moves and while its home shuts down or reboots.
 
 use std::time::{Duration, Instant};
 
@@ -6,9 +6,6 @@ use anyhow::{Result, ensure};
 
 use super::ledger::{Ledger, NAME};
 use super::{Drill, report};
-
-/// The default of `--max-loss`.
-const MAX_LOSS: Duration = Duration::from_secs(30);
 
 pub(super) fn moved(drill: &Drill<'_>) -> Result<()> {
     let ledger = Ledger::create(drill, "")?;
@@ -26,57 +23,40 @@ pub(super) fn moved(drill: &Drill<'_>) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn takeover(drill: &Drill<'_>) -> Result<()> {
-    let begin = Instant::now();
-    let ledger = Ledger::create(drill, ",size=128M,copies=2")?;
-    let (home, filled) = (ledger.home()?, Instant::now());
-    let mut cut = filled;
-    let lost = ledger.lost_during(|| {
-        drill.retry("a current second copy with the random file", || {
-            let elapsed = filled.elapsed();
-            let copy = ledger.part()?["second_copy"].take();
-            let age = copy["age_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis);
-            // Reports of the copy's age arrive late, hence the margin.
-            ensure!(copy["state"] == "current" && age < elapsed / 2, "the copy is {copy}");
-            Ok(())
-        })?;
-        report(begin, &format!("the second copy is current, and {home} loses power"));
-        cut = Instant::now();
-        drill.lab.power_off(&home)?;
-        let successor = wait_for_takeover(drill, &ledger, &home)?;
-        report(cut, &format!("{successor} has taken over"));
-        Ok(())
-    })?;
-    let loss = lost.first().map_or(Duration::ZERO, |write| cut.saturating_duration_since(write.at));
-    ensure!(loss <= MAX_LOSS, "the writes of the last {loss:?} were lost");
-    drill.power_on(&home)?;
-    report(cut, &format!("{home} is back; the writes of the last {} s were lost", loss.as_secs()));
-    Ok(())
-}
-
 /// The second copy takes over while the home is switched off.
 pub(super) fn shutdown(drill: &Drill<'_>) -> Result<()> {
     let ledger = Ledger::create(drill, ",size=128M,copies=2")?;
     let (begin, home) = (Instant::now(), ledger.home()?);
     ledger.loses_nothing_during(|| {
-        drill.retry("a current second copy", || {
-            let copy = ledger.part()?["second_copy"].take();
-            ensure!(copy["state"] == "current", "the copy is {copy}");
-            Ok(())
-        })?;
+        wait_for_current_copy(drill, NAME)?;
         drill.lab.shut_down(&home)?;
-        wait_for_takeover(drill, &ledger, &home).map(drop)
+        wait_for_takeover(drill, NAME, &home).map(drop)
     })?;
     report(begin, &format!("{home} has shut down, and its second copy took over with all writes"));
     drill.lab.power_off(&home)?;
     drill.power_on(&home)
 }
 
-/// Returns the new home.
-fn wait_for_takeover(drill: &Drill<'_>, ledger: &Ledger<'_>, home: &str) -> Result<String> {
+/// Waits until the second copy is current and has received a round since this call. The state alone
+/// may date from before the last disruption.
+pub(super) fn wait_for_current_copy(drill: &Drill<'_>, volume: &str) -> Result<()> {
+    let begin = Instant::now();
+    drill.retry("a current second copy", || {
+        let elapsed = begin.elapsed();
+        let part = drill.part(volume)?;
+        let copy = &part["second_copy"];
+        let age = copy["age_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis);
+        let is_current = copy["state"] == "current" && copy["takes_over"] == false;
+        ensure!(is_current && age < elapsed, "the volume is {part}");
+        Ok(())
+    })
+}
+
+/// Waits until the service that has the volume's name runs elsewhere, and returns the new home.
+pub(super) fn wait_for_takeover(drill: &Drill<'_>, volume: &str, home: &str) -> Result<String> {
     drill.retry("the takeover", || {
-        let node = drill.task_field(NAME, "node")?;
-        ensure!(node != home, "the volume is {}", ledger.part()?);
+        let node = drill.task_field(volume, "node")?;
+        ensure!(node != home, "the volume is {}", drill.part(volume)?);
         Ok(node)
     })
 }
@@ -85,17 +65,9 @@ fn wait_for_takeover(drill: &Drill<'_>, ledger: &Ledger<'_>, home: &str) -> Resu
 pub(super) fn reboot(drill: &Drill<'_>) -> Result<()> {
     let ledger = Ledger::create(drill, ",size=64M")?;
     let home = ledger.home()?;
-    let boot_id = || drill.shell(&home, "cat /proc/sys/kernel/random/boot_id");
     let since = drill.shell(&home, "date +%s")?;
-    let (begin, old_boot) = (Instant::now(), boot_id()?);
-    ledger.loses_nothing_during(|| {
-        drill.lab.reboot(&home)?;
-        drill.retry("the next boot", || {
-            ensure!(boot_id()? != old_boot, "{home} has not shut down");
-            Ok(())
-        })?;
-        drill.wait_ready()
-    })?;
+    let begin = Instant::now();
+    ledger.loses_nothing_during(|| drill.reboot(&home))?;
     report(begin, &format!("{home} has rebooted, and the data is intact"));
 
     // systemd logs UNIT_RESULT when a unit fails, for example by a timeout while it stops.
