@@ -1,6 +1,8 @@
 //! The programs of earlier releases are replaced by today's, node by node, while a service is asked and
 //! others are written all the time.
 
+mod meaning;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;

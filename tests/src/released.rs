@@ -9,6 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use nix::fcntl::{Flock, FlockArg};
+
 use crate::install;
 
 /// The versions whose promises are kept, oldest first, and their commits. Only this table pairs the two: the
@@ -50,6 +52,9 @@ pub fn programs(version: &str) -> Option<PathBuf> {
     }
     let bin = install::bin_dir();
     let folder = bin.parent().expect("the target folder").join("released").join(commit);
+    // Tests of the same release run at the same time, and only one of them may unpack it.
+    let archive = fs::File::open(&packed).expect("the archive opens");
+    let _lock = Flock::lock(archive, FlockArg::LockExclusive).expect("the archive is locked");
     if !folder.is_dir() {
         let partial = folder.with_extension("partial");
         let _ = fs::remove_dir_all(&partial);

@@ -14,6 +14,7 @@ const ACCEPTED: &[(&str, &str)] = &[
     ("a_cluster_of_0_2_0_is_upgraded_under_load", "nor are those of 0.2.0"),
     ("a_cluster_of_0_3_0_is_upgraded_under_load", "nor are those of 0.3.0"),
     ("a_clusterctl_of_0_2_0_changes_the_image_and_leaves_the_routes", "the same programs"),
+    ("_keeps_its_meaning", "the same programs, of each release"),
     (
         "files_of_others_mean_what_they_mean_to_compose",
         "other people's Compose files are not in the repository: not all may be published",
