@@ -47,7 +47,11 @@ pub fn written_files(container: &Value, changes: &Value) -> Vec<String> {
     let paths = items(changes).iter().map(|change| Path::new(text(&change["Path"])));
     let parents: BTreeSet<&Path> = paths.filter_map(Path::parent).collect();
     let mounts = items(&container["Mounts"]).iter().map(|mount| text(&mount["Destination"]));
-    let mounts: Vec<&str> = mounts.chain(keys(&container["HostConfig"]["Tmpfs"])).collect();
+    let mut mounts: Vec<&str> = mounts.chain(keys(&container["HostConfig"]["Tmpfs"])).collect();
+    // In most images, /var/run is a link to /run.
+    let linked = mounts.iter().copied().filter_map(|mount| mount.strip_prefix("/var"));
+    let linked: Vec<&str> = linked.filter(|mount| mount.starts_with("/run/")).collect();
+    mounts.extend(linked);
     let is_file = |path: &&str| {
         let path = Path::new(*path);
         !parents.contains(path)

@@ -248,12 +248,16 @@ fn a_served_loopback_port_blocks_the_move_until_the_file_is_changed() {
 #[test]
 fn copied_secret_blocks_a_project_without_files_until_the_written_file_has_it() {
     let folder = tempfile::tempdir().unwrap();
-    let mounts = json!([{"Type": "bind", "Source": "/srv", "Destination": "/mnt/srv", "RW": true}]);
+    let mounts = json!([
+        {"Type": "bind", "Source": "/srv", "Destination": "/mnt/srv", "RW": true},
+        {"Type": "bind", "Source": "/keys", "Destination": "/var/run/secrets/keys", "RW": true},
+    ]);
     let web = of_blog(folder.path(), "web", 1, json!({"Mounts": mounts}));
     let changes = [
         ("/run", 0),
         ("/run/secrets", 1),
         ("/run/secrets/token", 1),
+        ("/run/secrets/keys", 1),
         ("/run/web.pid", 1),
         ("/inline", 1),
         ("/etc", 0),
