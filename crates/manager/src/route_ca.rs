@@ -17,15 +17,28 @@ pub async fn get_or_create(context: &Context, state: &State) -> Result<InternalC
     if let Some(known) = state.certificates().ca() {
         return Ok(known.clone());
     }
-    let cluster_id = lookup::cluster(state)?.id.to_string();
-    let new = RouteCa::create(&cluster_id, context.clock.date_ms() / 1000)
-        .map_err(|error| Failure::new(Code::Internal, chain(&error)))?;
-    let key_pem = Secret::new(new.key_pem().expose().to_owned());
-    let new = InternalCa { certificate_pem: new.cert_pem().to_owned(), key_pem };
+    let new = create(context, &lookup::cluster(state)?.id.to_string())?;
     context.propose(Command::ChangeCertificates(CertificateChange::CreateCa(new))).await?;
     // Another manager may have been quicker.
     let stored = context.raft.view().state.certificates().ca().cloned();
     stored.ok_or_else(|| Failure::new(Code::Internal, "the CA for routes was not stored"))
+}
+
+/// Stores a new CA as the successor of the current one, and returns its certificate.
+pub async fn begin_rotation(context: &Context, state: &State) -> Result<String, Failure> {
+    // The number lets users tell the roots apart in their trust stores. The first root has none.
+    let number = u64::from(state.certificates().ca_generation()) + 2;
+    let next = create(context, &format!("{} ({number})", lookup::cluster(state)?.id))?;
+    let certificate_pem = next.certificate_pem.clone();
+    context.propose(Command::ChangeCertificates(CertificateChange::BeginCaRotation(next))).await?;
+    Ok(certificate_pem)
+}
+
+fn create(context: &Context, owner: &str) -> Result<InternalCa, Failure> {
+    let new = RouteCa::create(owner, context.clock.date_ms() / 1000)
+        .map_err(|error| Failure::new(Code::Internal, chain(&error)))?;
+    let key_pem = Secret::new(new.key_pem().expose().to_owned());
+    Ok(InternalCa { certificate_pem: new.cert_pem().to_owned(), key_pem })
 }
 
 /// New keys and certificates for these hosts.
@@ -36,8 +49,10 @@ pub fn issue(
     date_ms: u64,
 ) -> Result<Vec<HostStep>, routes::Error> {
     let ca = RouteCa::from_pem(&ca.certificate_pem, &SecretPem::new(ca.key_pem.expose()))?;
+    let ca_generation = state.certificates().ca_generation();
     let step = |host: String| {
-        let certificate = stored(ca.issue(&host, date_ms / 1000)?, Source::Internal).into();
+        let issued = stored(ca.issue(&host, date_ms / 1000)?, Source::Internal);
+        let certificate = Certificate { ca_generation, ..issued }.into();
         let version = state.certificates().issuance(&host).map_or(0, |known| known.version);
         Ok(HostStep { host, version, step: IssuanceStep::Issued { certificate, at_ms: date_ms } })
     };
@@ -53,5 +68,6 @@ pub fn stored(chain: Chain, source: Source) -> Certificate {
         issuer: chain.issuer,
         not_before_ms: chain.not_before.saturating_mul(1000),
         not_after_ms: chain.not_after.saturating_mul(1000),
+        ca_generation: 0,
     }
 }

@@ -85,6 +85,7 @@ calls! {
     Write set_route_certificate: SetRouteCertificateRequest -> pb::SetRouteCertificateResponse;
     Write retry_route_certificate: RetryRouteCertificateRequest -> pb::RetryRouteCertificateResponse;
     Read get_route_ca: GetRouteCaRequest -> pb::GetRouteCaResponse;
+    Write rotate_route_ca: RotateRouteCaRequest -> pb::RotateRouteCaResponse;
     Read get_ingress_settings: GetIngressSettingsRequest -> pb::GetIngressSettingsResponse;
     Write update_ingress_settings: UpdateIngressSettingsRequest -> pb::UpdateIngressSettingsResponse;
     Write set_hook: SetHookRequest -> pb::SetHookResponse;

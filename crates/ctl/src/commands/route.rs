@@ -1,9 +1,10 @@
-//! `route ls|logs|pause|resume|retry|cert|ca`: hosts and paths that lead to services. Services own their routes, so
-//! `service create` and `service update` add and remove them.
+//! `route ls|logs|pause|resume|retry|cert|ca|rotate-…`: hosts and paths that lead to services. Services own their
+//! routes, so `service create` and `service update` add and remove them.
 
 pub mod announce;
 mod cert;
 mod ls;
+mod rotate;
 
 use clap::Subcommand;
 use cluster_client::Error;
@@ -29,6 +30,14 @@ pub enum Verb {
     Cert(cert::Args),
     /// Print the CA that signs for private names such as app.internal, for clients to trust
     Ca,
+    /// Replace the CA for private names, in two steps
+    ///
+    /// Without --finish, it creates a new CA and prints its certificate. Routes keep their certificates, and `route ca`
+    /// prints both CAs. Make your clients trust the new one, run this command with --finish, and then remove the old CA
+    /// from the clients.
+    ///
+    /// Every run without --finish creates another CA, which replaces that of an unfinished rotation.
+    RotateCa(rotate::CaArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -70,6 +79,7 @@ pub struct RetryArgs {
 pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
     match verb {
         Verb::Ls(args) => ls::run(args, invocation).await,
+        Verb::RotateCa(args) => rotate::ca(args, invocation).await,
         Verb::Cert(args) => cert::run(args, invocation).await,
         Verb::Logs(LogsArgs { of, lines }) => logs::of_route(&of.host, lines, invocation).await,
         Verb::Pause(PauseArgs { of: Host { host }, message }) => {

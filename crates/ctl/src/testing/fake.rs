@@ -451,6 +451,7 @@ usual! {
     set_route_certificate(SetRouteCertificateRequest) -> SetRouteCertificateResponse: |_, _| Default::default();
     retry_route_certificate(RetryRouteCertificateRequest) -> RetryRouteCertificateResponse: |_, _| Default::default();
     get_route_ca(GetRouteCaRequest) -> GetRouteCaResponse: |_, _| pb::GetRouteCaResponse { certificate: "PEM\n".into() };
+    rotate_route_ca(RotateRouteCaRequest) -> RotateRouteCaResponse: |_, _| pb::RotateRouteCaResponse { certificate: "NEW\n".into() };
     get_ingress_settings(GetIngressSettingsRequest) -> GetIngressSettingsResponse: |_, _| Default::default();
     update_ingress_settings(UpdateIngressSettingsRequest) -> UpdateIngressSettingsResponse: |_, _| Default::default();
     finish_volume(FinishVolumeRequest) -> FinishVolumeResponse: |_, _| Default::default();

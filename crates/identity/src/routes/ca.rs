@@ -28,12 +28,13 @@ pub struct RouteCa {
 }
 
 impl RouteCa {
-    pub fn create(cluster_id: &str, now_unix: u64) -> Result<Self, Error> {
+    /// `owner` becomes part of the root's name.
+    pub fn create(owner: &str, now_unix: u64) -> Result<Self, Error> {
         let key = generate()?;
         let mut params = base_params(now_unix, ROOT_VALIDITY);
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         // Browsers tell the roots of several clusters apart by their names.
-        params.distinguished_name.push(DnType::CommonName, format!("Route CA of {cluster_id}"));
+        params.distinguished_name.push(DnType::CommonName, format!("Route CA of {owner}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let root = params.self_signed(&key).map_err(Error::Make)?;

@@ -4,6 +4,7 @@ mod mock;
 mod orders;
 mod pebble;
 mod renewals;
+mod rotation;
 mod self_check;
 mod site;
 

@@ -6,8 +6,8 @@ use super::Step;
 use crate::command::{Refusal, Reply};
 use crate::event::{Happened, Kind};
 use crate::ingress::certificates::{
-    Account, Certificate, CertificateChange, Challenge, HostStep, Issuance, IssuanceStep, Issuers,
-    Source, UPLOADS_MAX,
+    Account, Certificate, CertificateChange, Challenge, HostStep, InternalCa, Issuance,
+    IssuanceStep, Issuers, Source, UPLOADS_MAX,
 };
 use crate::ingress::{ROUTES_MAX, Tls};
 use crate::named::Named;
@@ -50,8 +50,39 @@ impl Step<'_> {
                 }
                 return Ok(Reply::Counted { taken, refused });
             }
+            CertificateChange::BeginCaRotation(next) => self.begin_route_ca_rotation(next)?,
+            CertificateChange::FinishCaRotation { certificate_pem } => {
+                self.finish_route_ca_rotation(certificate_pem)?;
+            }
         }
         Ok(Reply::Done)
+    }
+
+    fn begin_route_ca_rotation(&mut self, next: &InternalCa) -> Result<(), Refusal> {
+        let Some(current) = self.state.certificates().ca() else {
+            return Err(Refusal::NotNow("the cluster has no CA for routes yet".to_owned()));
+        };
+        // The command may be repeated after its rotation has finished.
+        if current != next {
+            self.edit_issuers(|issuers| issuers.next_ca = Some(next.clone()));
+        }
+        Ok(())
+    }
+
+    fn finish_route_ca_rotation(&mut self, certificate_pem: &str) -> Result<(), Refusal> {
+        let known = self.state.certificates();
+        if known.ca().is_some_and(|ca| ca.certificate_pem == certificate_pem) {
+            return Ok(());
+        }
+        if known.next_ca().is_none_or(|next| next.certificate_pem != certificate_pem) {
+            let reason = "another rotation of the CA for routes has begun meanwhile";
+            return Err(Refusal::NotNow(reason.to_owned()));
+        }
+        self.edit_issuers(|issuers| {
+            issuers.ca = issuers.next_ca.take();
+            issuers.ca_generation = issuers.ca_generation.saturating_add(1);
+        });
+        Ok(())
     }
 
     fn upload(&mut self, host: &str, certificate: Option<&Certificate>) -> Result<(), Refusal> {

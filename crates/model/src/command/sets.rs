@@ -6,6 +6,7 @@
 //! understand it; a manager that meets a newer one in its log stops rather than guess.
 
 use super::{Change, Command, ServiceChange};
+use crate::ingress::certificates::CertificateChange;
 use crate::spec::ServiceSpec;
 use crate::task::{Moved, Reason};
 use crate::volume::VolumeSpec;
@@ -83,6 +84,9 @@ impl Command {
             | Command::RecordVolumes { .. } => OF_0_2,
             Command::ChangeUsers(_) => 5,
             Command::QueueChange { .. } | Command::WithdrawChanges { .. } => OF_QUEUES,
+            Command::ChangeCertificates(
+                CertificateChange::BeginCaRotation(_) | CertificateChange::FinishCaRotation { .. },
+            ) => OF_0_4,
             Command::WriteRoutedService { .. }
             | Command::ChangeIngress(_)
             | Command::ChangeCertificates(_) => OF_ROUTES,

@@ -40,6 +40,13 @@ pub struct Certificate {
     pub issuer: String,
     pub not_before_ms: u64,
     pub not_after_ms: u64,
+    /// The [`Certificates::ca_generation`] of the internal CA that signed it; 0 for other sources.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub ca_generation: u32,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +66,12 @@ pub(crate) struct Issuers {
     /// cost the account.
     pub accounts: Vec<Account>,
     pub self_check: Option<Challenge>,
+    /// The successor of `ca` during a rotation. It signs nothing yet, so that users can make their clients trust it first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_ca: Option<InternalCa>,
+    /// The number of finished rotations of `ca`.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub ca_generation: u32,
 }
 
 /// Signs for private names. No node trusts it.
@@ -94,6 +107,11 @@ pub enum CertificateChange {
     SetAccount { directory: String, before: Option<String>, account: Option<Account> },
     /// Each step is taken or refused by itself.
     Advance(Vec<HostStep>),
+    /// Stores the successor of the internal CA. It replaces an earlier successor, whose key may have been stolen too.
+    BeginCaRotation(InternalCa),
+    /// Replaces the internal CA by its successor, which must have this certificate. Hosts keep their certificates until
+    /// the leader has issued new ones.
+    FinishCaRotation { certificate_pem: String },
 }
 
 impl Certificate {
@@ -150,6 +168,26 @@ impl Certificates {
 
     pub fn ca(&self) -> Option<&InternalCa> {
         self.issuers.0.ca.as_ref()
+    }
+
+    /// The successor of the internal CA, while a rotation is in progress.
+    pub fn next_ca(&self) -> Option<&InternalCa> {
+        self.issuers.0.next_ca.as_ref()
+    }
+
+    /// The number of finished rotations of the internal CA.
+    pub fn ca_generation(&self) -> u32 {
+        self.issuers.0.ca_generation
+    }
+
+    /// Whether a rotation was ever begun. Releases before 0.4.0 would lose its fields.
+    pub(crate) fn has_rotated_ca(&self) -> bool {
+        self.next_ca().is_some() || self.ca_generation() > 0
+    }
+
+    /// The accounts with all ACME servers, the most recently stored first.
+    pub fn accounts(&self) -> &[Account] {
+        &self.issuers.0.accounts
     }
 
     pub fn account(&self, directory_url: &str) -> Option<&Account> {

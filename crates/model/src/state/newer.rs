@@ -39,7 +39,7 @@ const SEVENTH_FORMAT: u8 = 7;
 const EIGHTH_FORMAT: u8 = 8;
 /// What 0.3.0 reads: has events.
 const NINTH_FORMAT: u8 = 9;
-/// Newest format of states, of 0.4.0: has a second copy that is being replaced.
+/// Newest format of states, of 0.4.0: has a second copy that is being replaced, or a rotated CA for routes.
 pub const FORMAT: u8 = 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,7 +133,7 @@ impl State {
             return FORMAT;
         }
         let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
-        if parts.any(|part| part.replacement.is_some()) {
+        if parts.any(|part| part.replacement.is_some()) || self.certificates().has_rotated_ca() {
             FORMAT
         } else if self.monitoring.is_some() {
             NINTH_FORMAT

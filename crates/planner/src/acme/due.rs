@@ -63,8 +63,11 @@ pub(super) fn renew_at_ms(state: &State, host: &str, issuer: Issuer, now_ms: u64
     let Some(certificate) = &issuance.certificate else { return 0 };
     let acme = &state.ingress_settings().acme;
     let will_do = match (&certificate.source, issuer) {
-        // Otherwise it was signed by a clock that was far ahead, and clients refuse it.
-        (Source::Internal, Issuer::Internal) => certificate.not_before_ms <= now_ms,
+        // Clients refuse a certificate from a clock that was far ahead, and soon one from a CA that has been rotated.
+        (Source::Internal, Issuer::Internal) => {
+            certificate.not_before_ms <= now_ms
+                && certificate.ca_generation == state.certificates().ca_generation()
+        }
         // A trial of a new name with staging must not take trusted certificates from all others.
         (Source::Acme { .. }, Issuer::Acme) => {
             certificate.is_from(acme.directory_url()) || is_staging(acme)

@@ -98,6 +98,11 @@ pub fn warnings(state: &State, now_ms: u64) -> Vec<String> {
                     browser trusts; `clusterctl cluster update --acme-directory ''` ends that";
         all.push(text.to_owned());
     }
+    if state.certificates().next_ca().is_some() {
+        let text = "the CA for routes is being rotated; when clients trust the new one, run \
+                    `clusterctl route rotate-ca --finish`";
+        all.push(text.to_owned());
+    }
     all
 }
 

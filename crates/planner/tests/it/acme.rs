@@ -2,7 +2,10 @@
 
 mod leader;
 
-use cluster_model::ingress::certificates::{CertificateChange, DnsProblem, IssuanceStep, Source};
+use cluster_model::cluster::Secret;
+use cluster_model::ingress::certificates::{
+    CertificateChange, DnsProblem, InternalCa, IssuanceStep, Source,
+};
 use cluster_planner::acme::{self, Job, LOOK_UPS_MAX, Memory, ORDERS_MAX, Outcome, QUESTIONS_MAX};
 use proptest::prelude::*;
 
@@ -75,6 +78,30 @@ fn the_window_of_the_ca_decides_within_reason() {
         leader.live(90 * DAY);
         assert!(expected.contains(&leader.times(Job::Order)[1]), "{expected:?}");
     }
+}
+
+#[test]
+fn certificates_of_a_rotated_ca_are_replaced_even_if_they_are_stored_late() {
+    let ca = |root: &str| InternalCa {
+        certificate_pem: root.into(),
+        key_pem: Secret::new(String::new()),
+    };
+    let mut leader = with_app();
+    leader.change(CertificateChange::CreateCa(ca("old")));
+    leader.route(2, &["early.internal"]);
+    leader.live(1);
+    leader.change(CertificateChange::BeginCaRotation(ca("new")));
+    assert!(leader.plan().internal.is_empty(), "clients do not trust the new CA yet");
+    assert!(acme::warnings(&leader.state, leader.now_ms)[0].contains("rotate-ca --finish"));
+
+    leader.route(3, &["late.internal"]);
+    let certificate = leader.certificate(Source::Internal).into();
+    leader.change(CertificateChange::FinishCaRotation { certificate_pem: "new".into() });
+    leader.step("late.internal", IssuanceStep::Issued { certificate, at_ms: leader.now_ms });
+    assert_eq!(leader.plan().internal, ["early.internal", "late.internal"]);
+    leader.live(1);
+    assert_eq!(leader.times(Job::Order).len(), 1, "the public certificate is not replaced");
+    assert!(acme::warnings(&leader.state, leader.now_ms).is_empty());
 }
 
 #[test]

@@ -82,6 +82,16 @@ fn hosts_are_sent_as_routes_name_them() {
 }
 
 #[test]
+fn a_ca_rotation_prints_the_new_root_and_names_the_next_step() {
+    let (ran, manager) = run(Script::default(), &words("route rotate-ca"));
+    assert!(ran.out == "NEW\n" && ran.err.contains("rotate-ca --finish"), "{ran:?}");
+    assert!(!manager.sent::<RotateRouteCaRequest>()[0].finish);
+    let (ran, manager) = run(Script::default(), &words("route rotate-ca --finish"));
+    assert!(ran.out.is_empty() && ran.err.contains("remove the old CA"), "{ran:?}");
+    assert!(manager.sent::<RotateRouteCaRequest>()[0].finish);
+}
+
+#[test]
 fn the_access_log_stays_json() {
     let line = LogLine { text: b"{\"status\":200}".to_vec(), ..Default::default() };
     let logs = vec![LogsResponse { item: Some(logs_response::Item::Line(line)) }];

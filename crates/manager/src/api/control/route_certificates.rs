@@ -1,4 +1,4 @@
-//! Certificates for the hosts of routes, as users upload, retry and see them.
+//! Certificates for the hosts of routes, as users upload, retry and see them, and the rotation of their issuers' keys.
 
 use cluster_daemon::chain;
 use cluster_identity::routes::Chain;
@@ -140,6 +140,33 @@ pub async fn get_route_ca(
     _request: pb::GetRouteCaRequest,
 ) -> Result<pb::GetRouteCaResponse, Failure> {
     let state = context.read(false).await?.state;
-    let certificate = route_ca::get_or_create(context, &state).await?.certificate_pem;
+    let mut certificate = route_ca::get_or_create(context, &state).await?.certificate_pem;
+    if let Some(next) = state.certificates().next_ca() {
+        certificate.push_str(&next.certificate_pem);
+    }
     Ok(pb::GetRouteCaResponse { certificate })
+}
+
+pub async fn rotate_route_ca(
+    context: &Context,
+    request: pb::RotateRouteCaRequest,
+) -> Result<pb::RotateRouteCaResponse, Failure> {
+    let state = context.read(false).await?.state;
+    if state.certificates().ca().is_none() {
+        return Ok(pb::RotateRouteCaResponse::default());
+    }
+    if !request.finish {
+        let certificate = route_ca::begin_rotation(context, &state).await?;
+        tracing::info!("began a rotation of the CA for routes");
+        return Ok(pb::RotateRouteCaResponse { certificate });
+    }
+    let Some(next) = state.certificates().next_ca() else {
+        let problem = "no rotation is in progress; begin one with `clusterctl route rotate-ca`";
+        return Err(invalid("finish", problem));
+    };
+    let certificate = next.certificate_pem.clone();
+    let change = CertificateChange::FinishCaRotation { certificate_pem: certificate.clone() };
+    context.propose(Command::ChangeCertificates(change)).await?;
+    tracing::info!("finished the rotation of the CA for routes");
+    Ok(pb::RotateRouteCaResponse { certificate })
 }

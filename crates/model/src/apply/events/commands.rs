@@ -85,6 +85,12 @@ fn told(state: &State, command: &Command) -> Option<Told> {
         Command::ChangeCertificates(CertificateChange::Upload { host, certificate }) => {
             (Kind::Certificate, host.clone(), if certificate.is_some() { Changed } else { Removed })
         }
+        Command::ChangeCertificates(CertificateChange::BeginCaRotation(_)) => {
+            (Kind::Certificate, "the next CA for routes".into(), Created)
+        }
+        Command::ChangeCertificates(CertificateChange::FinishCaRotation { .. }) => {
+            (Kind::Certificate, "the CA for routes".into(), Rotated)
+        }
         Command::ChangeIngress(IngressChange::Pause { host, message }) => {
             let text =
                 if message.is_some() { "its routes are paused" } else { "its routes answer again" };

@@ -21,7 +21,15 @@ fn key() -> Secret {
 
 fn certificate(source: Source) -> Certificate {
     let (chain_pem, issuer) = Default::default();
-    Certificate { chain_pem, key_pem: key(), source, issuer, not_before_ms: 1, not_after_ms: 9 }
+    Certificate {
+        chain_pem,
+        key_pem: key(),
+        source,
+        issuer,
+        not_before_ms: 1,
+        not_after_ms: 9,
+        ca_generation: 0,
+    }
 }
 
 fn issued(source: Source) -> IssuanceStep {
@@ -191,4 +199,31 @@ fn the_first_ca_and_account_stay_and_accounts_are_few() {
         fixture.certify(set_account(other, None, "c")).unwrap();
     }
     assert!(fixture.state.certificates().account(DIRECTORY).is_none());
+}
+
+#[test]
+fn a_ca_rotation_has_two_steps_and_tolerates_repeated_commands() {
+    let ca = |root: &str| InternalCa { certificate_pem: root.into(), key_pem: key() };
+    let begin = |root: &str| CertificateChange::BeginCaRotation(ca(root));
+    let finish = |root: &str| CertificateChange::FinishCaRotation { certificate_pem: root.into() };
+    for change in [begin("new"), finish("new")] {
+        assert_eq!(Command::ChangeCertificates(change).set(), 12);
+    }
+    let mut fixture = Fixture::ordering();
+    assert!(fixture.certify(begin("new")).is_err(), "there is no CA to rotate");
+    fixture.certify(CertificateChange::CreateCa(ca("old"))).unwrap();
+    assert!(fixture.takes(PRIVATE, issued(Source::Internal)));
+
+    fixture.certify(begin("stolen")).unwrap();
+    fixture.certify(begin("new")).unwrap();
+    assert_eq!((fixture.state.certificates().ca(), fixture.state.format()), (Some(&ca("old")), 10));
+    assert!(fixture.certify(finish("stolen")).is_err());
+
+    for change in [finish("new"), finish("new"), begin("new")] {
+        fixture.certify(change).unwrap();
+        let all = fixture.state.certificates();
+        assert_eq!((all.ca(), all.next_ca(), all.ca_generation()), (Some(&ca("new")), None, 1));
+        assert!(all.serving(PRIVATE).is_some(), "it is served until it is replaced");
+        assert_eq!(fixture.state.format(), 10);
+    }
 }

@@ -90,6 +90,7 @@ impl Leader {
             issuer: String::new(),
             not_before_ms: self.now_ms,
             not_after_ms: self.now_ms + self.life_ms,
+            ca_generation: self.state.certificates().ca_generation(),
         }
     }
 

@@ -31,6 +31,7 @@ fn certificate(source: Source) -> Certificate {
         issuer: "Example CA".into(),
         not_before_ms: AT_MS,
         not_after_ms: AT_MS + 9000,
+        ca_generation: 0,
     }
 }
 
@@ -95,6 +96,21 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         let index = FIRST_INDEX + all.len() as u64;
         all.push((name, advance(PUBLIC, std::mem::replace(&mut version, index), step)));
     }
+    all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
+}
+
+/// A rotation of the internal CA. These commands are not part of [`state`], whose format is older.
+pub fn rotation_commands() -> Vec<(&'static str, Command)> {
+    let next = InternalCa { certificate_pem: "next root".into(), key_pem: key() };
+    let certificate_pem = next.certificate_pem.clone();
+    let certificate = Arc::new(Certificate { ca_generation: 1, ..certificate(Source::Internal) });
+    let step = IssuanceStep::Issued { certificate, at_ms: AT_MS };
+    let issued = HostStep { host: PRIVATE.into(), version: 0, step };
+    let all = [
+        ("route-ca-begin-rotation", CertificateChange::BeginCaRotation(next)),
+        ("route-ca-finish-rotation", CertificateChange::FinishCaRotation { certificate_pem }),
+        ("issuance-after-rotation", CertificateChange::Advance(vec![issued])),
+    ];
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
 }
 
