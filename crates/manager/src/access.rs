@@ -133,6 +133,7 @@ pub const TABLE: &[(&str, Admit)] = &[
     ("/cluster.control.v1.Control/RetryRouteCertificate", ADMIN),
     ("/cluster.control.v1.Control/GetRouteCa", ADMIN),
     ("/cluster.control.v1.Control/RotateRouteCa", ADMIN),
+    ("/cluster.control.v1.Control/RotateAcmeKeys", ADMIN),
     ("/cluster.control.v1.Control/GetIngressSettings", ADMIN),
     ("/cluster.control.v1.Control/UpdateIngressSettings", ADMIN),
     ("/cluster.control.v1.Control/SetHook", ADMIN),

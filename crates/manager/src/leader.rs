@@ -26,7 +26,7 @@ use cluster_raft::Leadership;
 use crate::context::Context;
 use crate::managers::replace;
 
-pub use acme::binding_key;
+pub use acme::{binding_key, rotate_account_keys};
 
 /// How long workers may take to find a manager that begins anew: twice their longest back-off and
 /// some handshakes, on a busy machine.

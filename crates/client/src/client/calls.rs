@@ -86,6 +86,7 @@ calls! {
     Write retry_route_certificate: RetryRouteCertificateRequest -> pb::RetryRouteCertificateResponse;
     Read get_route_ca: GetRouteCaRequest -> pb::GetRouteCaResponse;
     Write rotate_route_ca: RotateRouteCaRequest -> pb::RotateRouteCaResponse;
+    Write rotate_acme_keys: RotateAcmeKeysRequest -> pb::RotateAcmeKeysResponse;
     Read get_ingress_settings: GetIngressSettingsRequest -> pb::GetIngressSettingsResponse;
     Write update_ingress_settings: UpdateIngressSettingsRequest -> pb::UpdateIngressSettingsResponse;
     Write set_hook: SetHookRequest -> pb::SetHookResponse;

@@ -38,6 +38,8 @@ pub enum Verb {
     ///
     /// Every run without --finish creates another CA, which replaces that of an unfinished rotation.
     RotateCa(rotate::CaArgs),
+    /// Replace the key of the account with Let's Encrypt or another ACME server
+    RotateAcmeKey(rotate::AcmeKeyArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -80,6 +82,7 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
     match verb {
         Verb::Ls(args) => ls::run(args, invocation).await,
         Verb::RotateCa(args) => rotate::ca(args, invocation).await,
+        Verb::RotateAcmeKey(args) => rotate::acme_key(args, invocation).await,
         Verb::Cert(args) => cert::run(args, invocation).await,
         Verb::Logs(LogsArgs { of, lines }) => logs::of_route(&of.host, lines, invocation).await,
         Verb::Pause(PauseArgs { of: Host { host }, message }) => {

@@ -452,6 +452,7 @@ usual! {
     retry_route_certificate(RetryRouteCertificateRequest) -> RetryRouteCertificateResponse: |_, _| Default::default();
     get_route_ca(GetRouteCaRequest) -> GetRouteCaResponse: |_, _| pb::GetRouteCaResponse { certificate: "PEM\n".into() };
     rotate_route_ca(RotateRouteCaRequest) -> RotateRouteCaResponse: |_, _| pb::RotateRouteCaResponse { certificate: "NEW\n".into() };
+    rotate_acme_keys(RotateAcmeKeysRequest) -> RotateAcmeKeysResponse: |_, _| Default::default();
     get_ingress_settings(GetIngressSettingsRequest) -> GetIngressSettingsResponse: |_, _| Default::default();
     update_ingress_settings(UpdateIngressSettingsRequest) -> UpdateIngressSettingsResponse: |_, _| Default::default();
     finish_volume(FinishVolumeRequest) -> FinishVolumeResponse: |_, _| Default::default();

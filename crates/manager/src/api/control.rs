@@ -117,6 +117,7 @@ control! {
     route_certificates::retry_route_certificate(RetryRouteCertificateRequest) -> RetryRouteCertificateResponse;
     route_certificates::get_route_ca(GetRouteCaRequest) -> GetRouteCaResponse;
     route_certificates::rotate_route_ca(RotateRouteCaRequest) -> RotateRouteCaResponse;
+    route_certificates::rotate_acme_keys(RotateAcmeKeysRequest) -> RotateAcmeKeysResponse;
     ingress_settings::get_ingress_settings(GetIngressSettingsRequest) -> GetIngressSettingsResponse;
     ingress_settings::update_ingress_settings(UpdateIngressSettingsRequest) -> UpdateIngressSettingsResponse;
     hooks::set_hook(SetHookRequest) -> SetHookResponse;

@@ -7,6 +7,7 @@ mod account;
 mod failure;
 mod host;
 mod http;
+mod key_change;
 mod look_up;
 mod order;
 mod renewal;
@@ -26,6 +27,7 @@ use crate::context::Context;
 use crate::route_ca;
 
 pub use account::binding_key;
+pub use key_change::rotate_account_keys;
 
 /// The date may be set at any time.
 const PERIOD: Duration = Duration::from_secs(60);

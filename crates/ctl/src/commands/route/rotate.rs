@@ -1,15 +1,27 @@
-//! `route rotate-ca`
+//! `route rotate-ca`, `route rotate-acme-key`
 
-use cluster_client::Error;
-use cluster_pb::control::v1::RotateRouteCaRequest;
+use std::time::Duration;
+
+use cluster_client::{Client, Error};
+use cluster_pb::control::v1::{AcmeKeyRotation, RotateAcmeKeysRequest, RotateRouteCaRequest};
 
 use crate::invocation::Invocation;
+
+/// The manager answers only after the ACME servers have answered or timed out.
+const ACME_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
 pub struct CaArgs {
     /// Switch to the new CA; clients that do not trust it yet will reject the routes
     #[arg(long)]
     finish: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct AcmeKeyArgs {
+    /// Deactivate and discard an account whose key cannot be replaced; the next order creates a new one
+    #[arg(long)]
+    force: bool,
 }
 
 pub async fn ca(args: &CaArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -31,4 +43,30 @@ pub async fn ca(args: &CaArgs, invocation: &mut Invocation) -> Result<(), Error>
         .printer
         .say("make your clients trust this CA, then run `clusterctl route rotate-ca --finish`");
     Ok(())
+}
+
+pub async fn acme_key(args: &AcmeKeyArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let timeout = invocation.global.timeout.saturating_add(ACME_TIMEOUT);
+    let mut client = Client::open(&invocation.global.selection(), timeout)?;
+    let request = RotateAcmeKeysRequest { force: args.force };
+    let accounts = client.rotate_acme_keys(request).await?.accounts;
+    if accounts.is_empty() {
+        invocation.printer.say("the cluster has no ACME account, so there is nothing to rotate");
+    }
+    let mut failures = Vec::new();
+    for AcmeKeyRotation { directory, error, discarded } in accounts {
+        if discarded {
+            invocation.printer.say(&format!("discarded the account at {directory}: {error}"));
+        } else if error.is_empty() {
+            invocation.printer.say(&format!("the account at {directory} has a new key"));
+        } else {
+            failures.push(format!("{directory}: {error}"));
+        }
+    }
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let error = Error::refused("cannot replace the key of an ACME account")
+        .hint("try again; if the CA no longer accepts the key, --force discards the account");
+    Err(failures.into_iter().fold(error, Error::cause))
 }

@@ -92,6 +92,22 @@ fn a_ca_rotation_prints_the_new_root_and_names_the_next_step() {
 }
 
 #[test]
+fn an_acme_key_that_was_not_replaced_is_an_error_unless_the_account_is_discarded() {
+    let script = || {
+        Script::default().answer(|request: &RotateAcmeKeysRequest| {
+            let (directory, error) = ("https://ca.test".to_owned(), "the CA refuses".to_owned());
+            let account = AcmeKeyRotation { directory, error, discarded: request.force };
+            Ok(RotateAcmeKeysResponse { accounts: vec![account] })
+        })
+    };
+    let (ran, _manager) = run(script(), &words("route rotate-acme-key"));
+    assert_eq!(ran.code, 1);
+    assert!(ran.err.contains("the CA refuses") && ran.err.contains("--force"), "{ran:?}");
+    let (ran, _manager) = run(script(), &words("route rotate-acme-key --force"));
+    assert!(ran.code == 0 && ran.err.contains("discarded the account"), "{ran:?}");
+}
+
+#[test]
 fn the_access_log_stays_json() {
     let line = LogLine { text: b"{\"status\":200}".to_vec(), ..Default::default() };
     let logs = vec![LogsResponse { item: Some(logs_response::Item::Line(line)) }];

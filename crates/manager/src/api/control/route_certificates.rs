@@ -10,7 +10,7 @@ use cluster_planner::acme::{self, Issuer};
 use cluster_wire::{Code, Failure};
 
 use crate::context::Context;
-use crate::route_ca;
+use crate::{leader, route_ca};
 
 pub use acme::warnings;
 
@@ -169,4 +169,15 @@ pub async fn rotate_route_ca(
     context.propose(Command::ChangeCertificates(change)).await?;
     tracing::info!("finished the rotation of the CA for routes");
     Ok(pb::RotateRouteCaResponse { certificate })
+}
+
+pub async fn rotate_acme_keys(
+    context: &Context,
+    request: pb::RotateAcmeKeysRequest,
+) -> Result<pb::RotateAcmeKeysResponse, Failure> {
+    let state = context.read(false).await?.state;
+    // The task outlives a client that disconnects, because a key that the CA has accepted must be stored.
+    let rotation = tokio::spawn(leader::rotate_account_keys(context.clone(), state, request.force));
+    let accounts = rotation.await.map_err(|error| Failure::new(Code::Internal, chain(&error)))?;
+    Ok(pb::RotateAcmeKeysResponse { accounts })
 }

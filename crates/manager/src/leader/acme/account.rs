@@ -75,7 +75,9 @@ impl Accounts {
         match update.await {
             Ok(()) => {
                 let (directory, before) = (known.directory.clone(), Some(known.url.clone()));
-                let account = Some(Stored { email, ..known });
+                // A user may have rotated the key meanwhile.
+                let latest = stored(host).filter(|it| it.url == known.url).ok_or(Interrupted)?;
+                let account = Some(Stored { email, ..latest });
                 host.propose(CertificateChange::SetAccount { directory, before, account }).await?;
             }
             Err(failure) if failure.is_bad_nonce() => return Err(Interrupted),

@@ -35,6 +35,8 @@ pub struct Books {
     /// Payloads, also of refused requests.
     pub new_orders: Vec<Value>,
     pub contacts: Vec<Value>,
+    /// The old and the new public key of each accepted key change.
+    pub key_changes: Vec<(Value, Value)>,
     /// Identifiers of the certificates that were asked about.
     pub questions: Vec<String>,
     /// By the order's place in `new_orders`.
@@ -112,6 +114,7 @@ impl Books {
                 "newNonce": format!("{base}/nonce"),
                 "newAccount": format!("{base}/account"),
                 "newOrder": format!("{base}/new-order"),
+                "keyChange": format!("{base}/key-change"),
                 "renewalInfo": format!("{base}/renewal-info"),
                 "meta": { "profiles": { "classic": "", "shortlived": "" } },
             })
@@ -121,6 +124,15 @@ impl Books {
                 self.contacts.push(payload["contact"].clone());
                 let location = format!("location: {base}/account/{}\r\n", self.contacts.len());
                 (if rest.is_empty() { 201 } else { 200 }, location, r#"{"status":"valid"}"#.into())
+            }
+            "key-change" => {
+                let part = |name: &str| -> Value {
+                    let bytes = BASE64.decode(payload[name].as_str().unwrap()).unwrap();
+                    serde_json::from_slice(&bytes).unwrap()
+                };
+                let old_key = part("payload")["oldKey"].clone();
+                self.key_changes.push((old_key, part("protected")["jwk"].clone()));
+                ok(String::new())
             }
             "new-order" => {
                 let number = self.new_orders.len() - 1;

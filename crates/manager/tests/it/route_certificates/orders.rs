@@ -74,6 +74,17 @@ async fn a_new_leader_finishes_the_order() {
 }
 
 #[tokio::test]
+async fn the_account_orders_with_its_rotated_key() {
+    let Some((site, pebble)) = start(1, Options::default()).await else { return };
+    site.publish("web", &[APP]).await;
+    let first = site.certificate(APP).await;
+    assert_eq!(site.rotate_acme_key(false).await.error, "");
+    site.retry(APP, true).await.unwrap();
+    site.next_certificate(&first).await;
+    assert_eq!((pebble.orders(), pebble.accounts()), (2, 1));
+}
+
+#[tokio::test]
 async fn other_settings_end_the_wait_after_a_failure() {
     let options = Options { needs_binding: true, ..Options::default() };
     let Some((site, pebble)) = start(1, options).await else { return };

@@ -95,6 +95,14 @@ impl Site {
         self.control().retry_route_certificate(request).await
     }
 
+    /// Returns the result for the only account.
+    pub async fn rotate_acme_key(&self, force: bool) -> pb::AcmeKeyRotation {
+        let response = self.control().rotate_acme_keys(pb::RotateAcmeKeysRequest { force }).await;
+        let mut accounts = response.unwrap().into_inner().accounts;
+        assert_eq!(accounts.len(), 1);
+        accounts.remove(0)
+    }
+
     pub async fn status(&self, host: &str) -> pb::RouteStatus {
         let list = self.control().list_routes(pb::ListRoutesRequest::default()).await.unwrap();
         let mut routes = list.into_inner().routes.into_iter();

@@ -1,0 +1,94 @@
+//! Replaces the keys of the cluster's ACME accounts (RFC 8555, section 7.3.5). It runs on the manager that a user asks.
+//!
+//! The accounts keep their URLs, bindings and authorizations, and no certificate changes. The library reveals the new
+//! key only after the CA has accepted it, so a crash in between leaves an account that the cluster cannot use. So does a
+//! thief who changes the key first. In both cases the user can discard the account, and the next order creates another.
+
+use std::time::Duration;
+
+use cluster_model::State;
+use cluster_model::cluster::Secret;
+use cluster_model::ingress::certificates::{Account, CertificateChange};
+use cluster_pb::control::v1::AcmeKeyRotation;
+
+use super::account::{self, Accounts};
+use super::failure::Failure;
+use super::host::{Host, Interrupted};
+use crate::context::Context;
+
+/// The only copy of a new key is in memory, so storing it is retried for longer than an election takes.
+const STORE_ATTEMPTS: u32 = 10;
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// With `force`, an account whose key cannot be replaced is discarded. The caller must not cancel this future.
+pub async fn rotate_account_keys(
+    context: Context,
+    state: State,
+    force: bool,
+) -> Vec<AcmeKeyRotation> {
+    let (host, accounts) = (Host::new(&context, &state, String::new()), Accounts::default());
+    let mut results = Vec::new();
+    // Storing an account moves it to the front, so beginning with the last one preserves their order.
+    for old in state.certificates().accounts().iter().rev() {
+        let result = Box::pin(rotate(&host, &accounts, old, force)).await;
+        tracing::info!(
+            directory = old.directory,
+            error = result.error,
+            discarded = result.discarded,
+            "a user asked for a new key of an ACME account"
+        );
+        results.push(result);
+    }
+    results
+}
+
+async fn rotate(host: &Host, accounts: &Accounts, old: &Account, force: bool) -> AcmeKeyRotation {
+    let mut result = AcmeKeyRotation { directory: old.directory.clone(), ..Default::default() };
+    match change_key(host, accounts, old).await {
+        Ok(key) => {
+            if store(host, old, Some(Account { key, ..old.clone() })).await.is_err() {
+                result.error = "the CA accepted a new key, but storing it failed".to_owned();
+            }
+        }
+        Err(failure) => {
+            result.error = match failure {
+                // The library reports a CA without key changes in this way.
+                Failure::Request(instant_acme::Error::Str(reason)) => reason.to_owned(),
+                other => other.text(&old.directory),
+            };
+            if force {
+                if deactivate(host, accounts, old).await.is_err() {
+                    result.error.push_str("; the account could not be deactivated either");
+                }
+                result.discarded = store(host, old, None).await.is_ok();
+            }
+        }
+    }
+    result
+}
+
+async fn change_key(host: &Host, accounts: &Accounts, old: &Account) -> Result<Secret, Failure> {
+    let http = accounts.http(host).await?;
+    let mut loaded = account::load(old, &http).await?;
+    let credentials = loaded.update_key().await?;
+    Ok(Secret::new(hex::encode(credentials.private_key().secret_pkcs8_der())))
+}
+
+async fn deactivate(host: &Host, accounts: &Accounts, old: &Account) -> Result<(), Failure> {
+    let http = accounts.http(host).await?;
+    let loaded = account::load(old, &http).await?;
+    Ok(loaded.deactivate().await?)
+}
+
+/// Replaces the stored account, or removes it.
+async fn store(host: &Host, old: &Account, new: Option<Account>) -> Result<(), Interrupted> {
+    let (directory, before) = (old.directory.clone(), Some(old.url.clone()));
+    let change = CertificateChange::SetAccount { directory, before, account: new };
+    for _ in 1..STORE_ATTEMPTS {
+        if host.propose(change.clone()).await.is_ok() {
+            return Ok(());
+        }
+        tokio::time::sleep(STORE_RETRY_DELAY).await;
+    }
+    host.propose(change).await.map(drop)
+}
