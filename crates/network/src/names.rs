@@ -31,6 +31,7 @@
 //! | SRV `_6379._tcp.web` | that port on every ready task |
 //! | an address | `web-1.web.cluster.internal` |
 //! | another single name, `other.shop` | no such name, as long as there is an application `shop` |
+//! | `db.shop` after its removal | no such name, as long as it is in [`Directory::removed`] |
 //! | the rest | what the machine's resolvers say; REFUSED for a task that has only internal networks |
 //!
 //! A name in one of the domains in which the asker searches is first looked for without it: C libraries ask for
@@ -54,7 +55,7 @@ mod tests;
 mod trial;
 mod upstream;
 
-pub use directory::{Asker, Directory, Itself, Membership, Service, Task, hostname};
+pub use directory::{Asker, Directory, Itself, Membership, RemovedNames, Service, Task, hostname};
 pub use files::{Resolvers, hosts, resolv_conf};
 pub use resolver::Resolver;
 pub use trial::{NameTried, Reaction, try_name};

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use crate::ingress::Ingress;
 use crate::ingress::routes::Routes;
-use crate::networks::{Networks, NoAddress};
+use crate::networks::{Networks, NoAddress, remember_removed};
 use crate::node::durable;
 use crate::node::{Balancers, Network};
 
@@ -214,14 +214,13 @@ impl Default for Following {
 }
 
 impl Following {
-    /// Asks balancers and networks to follow; an older picture than the present one is ignored.
+    /// Asks balancers and networks to follow; an older picture than the present one only contributes the names of
+    /// services that have been removed since.
     pub fn want(&self, picture: Picture) {
         self.wanted.send_if_modified(|wanted| {
             let newer = picture.endpoints.version >= wanted.endpoints.version;
-            if newer {
-                *wanted = picture;
-            }
-            newer
+            let older = if newer { std::mem::replace(wanted, picture) } else { picture };
+            remember_removed(&mut wanted.networks, &older.networks) || newer
         });
     }
 

@@ -1,10 +1,14 @@
 //! The networks that tasks share, as managers send them: changes in, the whole picture out.
 
+mod removed;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use cluster_pb::dispatcher::v1 as pb;
 use serde::{Deserialize, Serialize};
+
+pub use removed::{RemovedServices, remember_removed};
 
 /// Everything that this node's router and resolver have to know of others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +19,9 @@ pub struct Networks {
     pub networks: BTreeMap<String, ClusterNetwork>,
     pub nodes: BTreeMap<String, NetworkNode>,
     pub services: BTreeMap<String, Named>,
+    /// The least recently changed first. Managers do not send these; see [`remember_removed`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<RemovedServices>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

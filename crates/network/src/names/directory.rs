@@ -19,6 +19,19 @@ pub struct Directory {
     /// Whose addresses have IPv6 ones behind a prefix.
     #[serde(default)]
     pub ipv6: Vec<(Subnet, Ipv6Prefix)>,
+    /// Names that services used to have. They are never forwarded, because their clients may still ask for them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<RemovedNames>,
+}
+
+/// The names that removed services of one application had in one network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedNames {
+    pub application: String,
+    /// The network's id.
+    pub network: String,
+    /// Without the application: `db` for `db.shop`.
+    pub names: Vec<String>,
 }
 
 /// Who asks: it finds what shares a network with it.

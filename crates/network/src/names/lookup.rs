@@ -117,13 +117,27 @@ impl Index {
             [task, service @ ..] if is_task_of(task, service) => service,
             _ => labels,
         };
-        let [_, application] = service else { return false };
+        let [name, application] = service else { return false };
         let is_own = asker.application.as_deref();
         is_own.is_some_and(|own| own.eq_ignore_ascii_case(application))
             || self
                 .applications
                 .get(*application)
                 .is_some_and(|near| asker.networks.iter().any(|network| near.contains(network)))
+            || self.was_removed(asker, name, application)
+    }
+
+    /// Whether a removed service, or one of its tasks, had this name in one of the asker's networks. Other names are
+    /// forwarded again, so that removing an application `dev` makes `go.dev` reachable.
+    fn was_removed(&self, asker: &Asker, name: &str, application: &str) -> bool {
+        let near = self.directory.removed.iter().filter(|removed| {
+            removed.application.eq_ignore_ascii_case(application)
+                && asker.networks.contains(&removed.network)
+        });
+        near.flat_map(|removed| &removed.names).any(|removed| {
+            let removed = removed.to_ascii_lowercase();
+            name == removed || is_task_of(name, &[removed.as_str()])
+        })
     }
 
     /// Whose address this is, as far as the asker can reach it.

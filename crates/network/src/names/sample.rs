@@ -48,6 +48,6 @@ pub fn index() -> Index {
         services: vec![web, own, direct, far, many],
         askers: [(CLIENT, asker(None)), (SHOPPER, asker(Some("shop")))].into(),
         inside: vec!["10.0.0.0/8".parse().expect("a subnet")],
-        ipv6: Vec::new(),
+        ..Directory::default()
     })
 }

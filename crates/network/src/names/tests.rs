@@ -6,7 +6,7 @@ use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 
 use super::answer::{Reply, Transport};
-use super::directory::{Asker, Directory, Itself, hostname};
+use super::directory::{Asker, Directory, Itself, RemovedNames, hostname};
 use super::lookup::Index;
 use super::sample::{CLIENT, SHOPPER, index};
 
@@ -281,6 +281,26 @@ fn an_application_hides_no_site_from_strangers() {
     directory.services[3].networks[0].network = "1".to_owned();
     index = Index::new(directory);
     assert_eq!(addresses_in(&index, CLIENT, "x.ai."), None, "in one network with it");
+}
+
+#[test]
+fn names_of_a_removed_application_are_not_forwarded() {
+    let removed = |application: &str, network: &str| RemovedNames {
+        application: application.to_owned(),
+        network: network.to_owned(),
+        names: vec!["DB".to_owned(), "web".to_owned()],
+    };
+    let removed = vec![removed("Market", "1"), removed("ai", "2"), removed("shop", "1")];
+    let index = Index::new(Directory { removed, ..index().directory });
+    for name in ["db.market.", "tasks.db.market.", "db-1.market.", "db-1.db.market."] {
+        assert_eq!(addresses_in(&index, CLIENT, name), None, "{name}");
+    }
+    // The first never was a service, and the second was in a network of others.
+    for name in ["news.market.", "db.ai."] {
+        let question = question(name, RecordType::A);
+        assert_eq!(reply_of(&index, CLIENT, &question, Transport::Udp), None, "{name}");
+    }
+    assert_eq!(addresses_in(&index, CLIENT, "web.shop."), Some(vec![201]), "it is deployed again");
 }
 
 #[test]

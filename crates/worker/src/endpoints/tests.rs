@@ -85,3 +85,38 @@ fn an_older_picture_is_not_followed() {
     following.want(picture(5));
     assert_eq!(wanted.borrow_and_update().endpoints.version, 5);
 }
+
+#[test]
+fn names_of_removed_services_survive_a_restart() {
+    let picture = |version: u64, services: Vec<pb::NetworkService>| {
+        let network =
+            pb::Network { network_id: "n".into(), name: "shared".into(), ..Default::default() };
+        let (pool, networks) = ("10.192.0.0/10".to_owned(), vec![network]);
+        let networks = Some(pb::Networks { pool, networks, services, ..Default::default() });
+        let message = pb::Endpoints { version, full: true, networks, ..Default::default() };
+        EndpointsIntake::default().accept(message).unwrap().unwrap()
+    };
+    let db = pb::NetworkService {
+        service_id: "s".into(),
+        name: "shop_db".into(),
+        application: "shop".into(),
+        networks: vec![pb::NetworkMembership { network_id: "n".into(), ..Default::default() }],
+        ..Default::default()
+    };
+    let following = Following::default();
+    following.want(picture(1, vec![db]));
+    following.want(picture(2, Vec::new()));
+    let stored = encode(&following.wanted.borrow()).unwrap();
+    let kept: Picture = serde_json::from_slice(&stored).unwrap();
+    // A manager may be faster than the disk.
+    let fresh = picture(3, Vec::new());
+    for pictures in [[kept.clone(), fresh.clone()], [fresh, kept]] {
+        let restarted = Following::default();
+        for picture in pictures {
+            restarted.want(picture);
+        }
+        let wanted = restarted.wanted.borrow().clone();
+        assert_eq!(wanted.endpoints.version, 3);
+        assert_eq!(wanted.networks.removed[0].names, ["shop_db", "db"]);
+    }
+}

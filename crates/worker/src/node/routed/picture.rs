@@ -7,7 +7,7 @@ use cluster_network::router::{self, Wanted};
 use cluster_network::{Subnet, names};
 
 use super::{Here, Own};
-use crate::networks::{ClusterNetwork, Networks};
+use crate::networks::{ClusterNetwork, Networks, RemovedServices};
 
 type Problem = cluster_network::SubnetError;
 
@@ -134,10 +134,19 @@ pub(super) fn directory(
         };
         here.addresses().map(|address| (address, asker.clone())).collect::<Vec<_>>()
     };
+    let removed = |entry: &RemovedServices| {
+        let (id, _) = told.networks.iter().find(|(_, network)| network.name == entry.network)?;
+        Some(names::RemovedNames {
+            application: entry.stack.clone(),
+            network: id.clone(),
+            names: entry.names.clone(),
+        })
+    };
     names::Directory {
         services: told.services.values().map(service).collect(),
         askers: tasks.iter().flat_map(asker).collect(),
         inside: wanted.inside(),
         ipv6: wanted.ipv6_subnets().collect(),
+        removed: told.removed.iter().filter_map(removed).collect(),
     }
 }

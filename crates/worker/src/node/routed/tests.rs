@@ -1,5 +1,5 @@
 use super::*;
-use crate::networks::{ClusterNetwork, Membership, Named, NetworkNode, Serving};
+use crate::networks::{ClusterNetwork, Membership, Named, NetworkNode, RemovedServices, Serving};
 
 fn told() -> Networks {
     let address = |last: u8| Ipv4Addr::new(10, 192, 0, last);
@@ -37,6 +37,7 @@ fn told() -> Networks {
         networks: BTreeMap::from([("net".into(), shared)]),
         nodes: nodes.map(|(id, member)| (id.to_owned(), member)).into(),
         services: BTreeMap::from([("s".into(), db)]),
+        removed: Vec::new(),
     }
 }
 
@@ -105,6 +106,24 @@ fn a_task_is_isolated_if_all_its_networks_are_internal() {
     assert!(is_isolated(&[internal]));
     assert!(!is_isolated(&[internal, open]));
     assert!(!is_isolated(&[open]));
+}
+
+#[test]
+fn the_resolver_gets_the_removed_names_of_networks_that_exist() {
+    let entry = |network: &str| RemovedServices {
+        stack: "blog".to_owned(),
+        network: network.to_owned(),
+        names: vec!["db".to_owned()],
+    };
+    let told = Networks { removed: vec![entry("gone"), entry("default")], ..told() };
+    let tasks = BTreeMap::new();
+    let wanted = wanted(&own(), &told, &tasks).unwrap();
+    let expected = names::RemovedNames {
+        application: "blog".to_owned(),
+        network: "net".to_owned(),
+        names: vec!["db".to_owned()],
+    };
+    assert_eq!(directory(&told, &tasks, &wanted).removed, [expected]);
 }
 
 #[test]

@@ -1,0 +1,152 @@
+//! Remembers the names of services that were removed from stacks, so that the resolver does not forward them.
+//!
+//! After `stack rm shop`, tasks of other stacks go on asking for `db.shop`, and a stranger may own that domain. Each
+//! worker compares the pictures that it receives and stores the result with its last picture. This needs no new state
+//! format and works with older managers, but a worker knows only the services that it has seen.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Named, Networks};
+
+/// Maximum number of entries, each for one stack in one network.
+const ENTRIES_MAX: usize = 256;
+/// Maximum number of names in an entry. It keeps the jobs of a schedule from displacing the names of other stacks.
+const NAMES_MAX: usize = 256;
+
+/// The names that removed services of one stack had in one network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedServices {
+    pub stack: String,
+    /// The network's name, which stays the same if the network is created again.
+    pub network: String,
+    /// The most recently removed last.
+    pub names: Vec<String>,
+}
+
+/// Adds to `newer` what `older` remembers, and the names of the services that have left a network since `older`.
+/// Returns whether `newer` changed.
+pub fn remember_removed(newer: &mut Arc<Networks>, older: &Networks) -> bool {
+    let mut removed = older.removed.clone();
+    for entry in &newer.removed {
+        record(&mut removed, entry.clone());
+    }
+    for (id, service) in &older.services {
+        let Some(stack) = &service.application else { continue };
+        let current = newer.services.get(id).filter(|it| it.application == service.application);
+        for membership in &service.networks {
+            if current.is_some_and(|it| it.networks.contains(membership)) {
+                continue;
+            }
+            let Some(network) = older.networks.get(&membership.network) else { continue };
+            let mut names = own_names(service, stack);
+            names.extend(membership.aliases.iter().cloned());
+            let (stack, network) = (stack.clone(), network.name.clone());
+            record(&mut removed, RemovedServices { stack, network, names });
+        }
+    }
+    while removed.len() > ENTRIES_MAX {
+        // Most stacks have a network of their own, which is removed with them and has no other clients.
+        let is_orphan = |entry: &RemovedServices| {
+            newer.networks.values().all(|network| network.name != entry.network)
+        };
+        let evicted = removed.iter().position(is_orphan).unwrap_or(0);
+        removed.remove(evicted);
+    }
+    let is_changed = removed != newer.removed;
+    if is_changed {
+        Arc::make_mut(newer).removed = removed;
+    }
+    is_changed
+}
+
+/// `shop_db` and `db`.
+fn own_names(service: &Named, stack: &str) -> Vec<String> {
+    let short = service.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
+    std::iter::once(service.name.as_str()).chain(short).map(str::to_owned).collect()
+}
+
+/// Merges `new` with the entry for its stack and network, and moves that entry to the end.
+fn record(removed: &mut Vec<RemovedServices>, new: RemovedServices) {
+    let known = removed.iter().position(|it| it.stack == new.stack && it.network == new.network);
+    let mut names = known.map(|index| removed.remove(index).names).unwrap_or_default();
+    for name in new.names {
+        names.retain(|known| *known != name);
+        names.push(name);
+    }
+    names.drain(..names.len().saturating_sub(NAMES_MAX));
+    removed.push(RemovedServices { stack: new.stack, network: new.network, names });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::networks::{ClusterNetwork, Membership};
+
+    /// The network `shared`, and services given by stack, name and network.
+    fn picture(services: &[(&str, &str, &str)]) -> Arc<Networks> {
+        let mut picture = Networks::default();
+        for name in services.iter().map(|(_, _, network)| *network).chain(["shared"]) {
+            let network = ClusterNetwork {
+                name: name.to_owned(),
+                subnets: Vec::new(),
+                internal: false,
+                encrypted: false,
+                ipv6_prefix: String::new(),
+            };
+            picture.networks.insert(format!("id-{name}"), network);
+        }
+        for (stack, name, network) in services {
+            let aliases = vec!["sql".to_owned()];
+            let service = Named {
+                name: format!("{stack}_{name}"),
+                application: Some((*stack).to_owned()),
+                created_at_ms: 1,
+                networks: vec![Membership {
+                    network: format!("id-{network}"),
+                    address: None,
+                    aliases,
+                }],
+                tasks: Default::default(),
+            };
+            picture.services.insert(service.name.clone(), service);
+        }
+        Arc::new(picture)
+    }
+
+    fn advance(current: &mut Arc<Networks>, services: &[(&str, &str, &str)]) {
+        let older = std::mem::replace(current, picture(services));
+        remember_removed(current, &older);
+    }
+
+    #[test]
+    fn names_of_removed_services_are_kept_in_later_pictures() {
+        let services = [("shop", "db", "shared"), ("blog", "web", "shared")];
+        let mut current = picture(&services);
+        advance(&mut current, &services);
+        assert!(current.removed.is_empty());
+        let expected = [RemovedServices {
+            stack: "shop".to_owned(),
+            network: "shared".to_owned(),
+            names: ["shop_db", "db", "sql"].map(str::to_owned).to_vec(),
+        }];
+        for _ in 0..2 {
+            advance(&mut current, &services[1..]);
+            assert_eq!(current.removed, expected);
+        }
+    }
+
+    #[test]
+    fn short_lived_stacks_and_jobs_do_not_displace_names_in_shared_networks() {
+        let mut current = picture(&[("shop", "db", "shared")]);
+        for number in 0..ENTRIES_MAX + 10 {
+            let name = format!("short{number}");
+            let name = name.as_str();
+            advance(&mut current, &[(name, "web", name), ("cron", name, "shared")]);
+        }
+        assert_eq!(current.removed.len(), ENTRIES_MAX);
+        assert_eq!(current.removed[0].stack, "shop");
+        assert_eq!(current.removed.iter().map(|entry| entry.names.len()).max(), Some(NAMES_MAX));
+    }
+}
