@@ -150,4 +150,25 @@ fn is_upgraded(release: &str, lacks: &Lacks) {
     let ran = cluster.ctl_of(&old, Place::Client, &context, &["service", "scale", "web=5"]);
     assert_eq!(ran.code, 0, "{ran:?}");
     cluster.wait_running("web", 5, SOON);
+    if release != "0.1.0" {
+        old_client_saves_snapshots(&cluster, release, &old);
+    }
+}
+
+fn old_client_saves_snapshots(cluster: &Cluster, release: &str, old: &Path) {
+    let context = cluster.lab().client_context_file();
+    let file = cluster.lab().folder().join("old-client.snapshot").display().to_string();
+    let line = ["cluster", "snapshot", "save", "--force", file.as_str()];
+    let ran = cluster.ctl_of(old, Place::Client, &context, &line);
+    assert_eq!(ran.code, 0, "{ran:?}");
+    // Now the state has a format that neither release can decode.
+    cluster.good(&["route", "ca"]);
+    cluster.good(&["route", "rotate-ca"]);
+    let ran = cluster.ctl_of(old, Place::Client, &context, &line);
+    if release == "0.2.0" {
+        assert!(ran.code == 1 && ran.stderr.contains("newer version"), "{ran:?}");
+    } else {
+        assert_eq!(ran.code, 0, "{ran:?}");
+    }
+    cluster.good(&["cluster", "snapshot", "inspect", file.as_str()]);
 }

@@ -19,6 +19,7 @@ mod protection;
 mod route_certificates;
 mod routes;
 mod sessions;
+mod snapshots;
 mod strangers;
 mod usage;
 mod users;

@@ -8,9 +8,11 @@ use std::sync::{Arc, LazyLock};
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use super::newer::FOURTH_FORMAT;
 use crate::event::{Cursor, History};
 use crate::monitoring::Monitoring;
 use crate::named::Named;
+use crate::spec::TaskSpec;
 
 static NO_SETTINGS: LazyLock<Monitoring> = LazyLock::new(Monitoring::default);
 
@@ -68,6 +70,24 @@ impl State {
             tables.events = History::since(at_ms);
         }
         tables.version = index;
+    }
+
+    /// A copy without the events, if they are the only part of this state that 0.2.0 cannot read.
+    pub fn without_events_for_0_2(&self) -> Option<State> {
+        // These options need no format of their own, because every state that has them also has events.
+        let has_newer_option = |task: &TaskSpec| {
+            let options = &task.container.options;
+            options.docker_socket.is_some() || options.log.keep_off
+        };
+        let mut tasks = self.services().flat_map(|service| {
+            let kept = service.revisions.values().map(|revision| &*revision.task);
+            kept.chain([&service.spec.task])
+        });
+        if *self.monitoring() != *NO_SETTINGS || tasks.any(has_newer_option) {
+            return None;
+        }
+        let reduced = State { monitoring: None, ..self.clone() };
+        (reduced.format() <= FOURTH_FORMAT).then_some(reduced)
     }
 
     /// Puts them where they are stored.

@@ -28,7 +28,7 @@ use crate::volume::{PartCopy, PlainPart, Volume};
 /// Format of states that 0.1.0 reads.
 pub const FIRST_FORMAT: u8 = 1;
 /// What 0.2.0 reads. It also wrote formats 2 and 3, at which no release stopped.
-const FOURTH_FORMAT: u8 = 4;
+pub(super) const FOURTH_FORMAT: u8 = 4;
 /// Has users.
 const FIFTH_FORMAT: u8 = 5;
 /// Has queued changes, or constraints on the roles of machines.

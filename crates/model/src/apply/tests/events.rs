@@ -1,10 +1,13 @@
 //! Which events commands write, and how many are kept.
 
 use super::fixture::{Fixture, WEB, new_task, spec};
+use crate::cluster::Secret;
 use crate::command::{Command, NewTask, ServiceChange, StatusReport};
 use crate::event::{BYTES_MAX, Cursor, EVENTS_MAX, Event, Happened, History, KEPT_MS, Kind};
 use crate::id::{NodeId, ServiceId, TaskId};
+use crate::ingress::{IngressChange, SettingsChange};
 use crate::monitoring::MonitoringChange;
+use crate::scraping::{MetricsCa, ScrapingChange};
 use crate::task::{Desired, Moved, Observed, Reason};
 use crate::{Change, State};
 
@@ -39,6 +42,26 @@ fn a_cluster_with_older_managers_has_none() {
     assert!(fixture.state.events().is_none());
     assert_eq!(fixture.state.format(), 1);
     assert_eq!(begun(fixture).state.format(), 9);
+}
+
+#[test]
+fn a_state_is_reduced_for_0_2_only_if_it_loses_nothing_but_events() {
+    assert_eq!(begun(Fixture::web()).state.without_events_for_0_2(), Some(Fixture::web().state));
+
+    let ca = MetricsCa { certificate: "root".into(), key: Secret::new("key".into()) };
+    let token = ScrapingChange::FirstToken { sha256: "0".repeat(64), ca };
+    let acme = SettingsChange { acme_directory: Some("staging".into()), ..Default::default() };
+    for command in [
+        Command::ChangeMonitoring { change: MonitoringChange::Scraping(token), at_ms: 2 },
+        Command::ChangeIngress(IngressChange::Settings(Box::new(acme))),
+    ] {
+        let mut fixture = begun(Fixture::web());
+        fixture.apply(command).unwrap();
+        assert_eq!(fixture.state.without_events_for_0_2(), None);
+    }
+    let mut fixture = begun(Fixture::web());
+    fixture.update(WEB, |spec| spec.task.container.options.log.keep_off = true).unwrap();
+    assert_eq!(fixture.state.without_events_for_0_2(), None);
 }
 
 #[test]

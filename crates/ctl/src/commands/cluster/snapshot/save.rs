@@ -48,7 +48,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         return Err(Error::refused(message).hint("choose another name, or use --force"));
     }
     let patience = invocation.global.timeout;
-    let request = SaveSnapshotRequest { stale: args.stale };
+    let request = SaveSnapshotRequest { stale: args.stale, any_format: true };
     let mut client = invocation.client()?;
     let parts = client.save_snapshot(request).await?;
     let unfinished = unfinished(path)?;

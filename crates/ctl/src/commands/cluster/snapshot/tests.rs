@@ -86,6 +86,15 @@ fn a_snapshot_is_saved_whole_or_not_at_all() {
 }
 
 #[test]
+fn the_whole_state_is_requested() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("c.snapshot");
+    let words = ["cluster", "snapshot", "save", path.to_str().unwrap()];
+    let (_, manager) = crate::testing::run(Script::default(), &words);
+    assert!(manager.sent::<pb::SaveSnapshotRequest>()[0].any_format);
+}
+
+#[test]
 fn a_state_of_newer_managers_is_saved_all_the_same() {
     let text = include_str!("../../../../../archive/tests/golden/unknown-state.hex").trim();
     let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).unwrap();

@@ -1,0 +1,33 @@
+//! The snapshots that clients of each release receive.
+
+use cluster_model::State;
+use cluster_pb::control::v1 as pb;
+use cluster_pb::control::v1::save_snapshot_response::Part;
+
+use crate::harness::{Cluster, eventually};
+
+async fn save(cluster: &Cluster, any_format: bool) -> State {
+    let request = pb::SaveSnapshotRequest { stale: false, any_format };
+    let mut parts = cluster.control(0).save_snapshot(request).await.unwrap().into_inner();
+    let mut file = Vec::new();
+    while let Some(response) = parts.message().await.unwrap() {
+        if let Some(Part::Chunk(chunk)) = response.part {
+            file.extend(chunk);
+        }
+    }
+    cluster_archive::read(file.as_slice()).unwrap().1
+}
+
+#[tokio::test]
+async fn older_clients_get_a_format_of_0_2_or_else_the_whole_state() {
+    let cluster = Cluster::new().await;
+    cluster.service("web", 1, 0).await;
+    eventually("events", async || save(&cluster, true).await.events().map(|_| ())).await;
+    let reduced = save(&cluster, false).await;
+    assert!(reduced.format() <= 4, "format {}", reduced.format());
+    assert_eq!(reduced.services().count(), 1);
+
+    cluster.control(0).get_route_ca(pb::GetRouteCaRequest {}).await.unwrap();
+    let whole = save(&cluster, false).await;
+    assert!(whole.certificates().ca().is_some() && whole.events().is_some());
+}
