@@ -18,6 +18,7 @@ use anyhow::{Context, Result, bail};
 use crate::cargo::{self, Metadata};
 use crate::phases::Phases;
 use crate::setup::{self, Tool};
+use crate::verify::dependencies;
 
 use self::pack::Packer;
 
@@ -58,6 +59,9 @@ pub struct Args {
     /// Only pack, without xz and without checks, into this directory: for `vm-lab up --packages`.
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "check")]
     quick: Option<PathBuf>,
+    /// Build without checking the dependencies for security advisories, which needs the internet. Not for releases.
+    #[arg(long)]
+    skip_advisories: bool,
 }
 
 pub fn run(args: &Args) -> Result<()> {
@@ -78,6 +82,12 @@ pub fn run(args: &Args) -> Result<()> {
         phases.run("trial", || trial::run(&debs))?;
         println!("deb: {}", phases.summary());
         return Ok(());
+    }
+    if args.skip_advisories {
+        eprintln!("    {}", dependencies::ADVISORIES_SKIPPED);
+    } else {
+        let checked = phases.run("dependencies", dependencies::check_with_advisories);
+        checked.context("packages for your own use can be built with --skip-advisories")?;
     }
     phases.run("build", build)?;
     let programs = metadata.target_directory.join("release");

@@ -61,7 +61,11 @@ enum Command {
     /// Build Debian packages of managers, workers and clusterctl, and check them.
     Deb(deb::Args),
     /// Check the licences, versions and sources of dependencies against deny.toml.
-    Dependencies,
+    Dependencies {
+        /// Also fetch the database of security advisories from GitHub and check it; fails if that is not possible.
+        #[arg(long)]
+        advisories: bool,
+    },
     /// Check shell scripts and systemd units.
     Lint,
     /// A cluster on virtual machines of this computer: up, test, down.
@@ -88,7 +92,8 @@ fn main() -> ExitCode {
         Command::Image => image::run(),
         Command::Images(args) => images::run(&args),
         Command::Deb(args) => deb::run(&args),
-        Command::Dependencies => verify::dependencies::check(true),
+        Command::Dependencies { advisories: true } => verify::dependencies::check_with_advisories(),
+        Command::Dependencies { advisories: false } => verify::dependencies::check(true),
         Command::Lint => lint::run(),
         Command::VmLab(args) => vm_lab::run(&args),
         Command::Tidy => tidy::run(),

@@ -118,6 +118,7 @@ pub fn run(args: &Args) -> Result<()> {
         return outcome;
     }
     print!("\n{}", phases.table());
+    println!("\n{}", verify::dependencies::ADVISORIES_SKIPPED);
     report.print(&cargo::metadata()?.target_directory.join("test-times.txt"))?;
     outcome.and(report.verdict(args.strict))
 }

@@ -212,7 +212,7 @@ const RELEASE: Suite = Suite {
     name: "release",
     description: "Data and upgrades of earlier releases, packages, scripts and dependencies",
     tests: &["cluster-tests::it releases::", "cluster-tests::promises "],
-    tools: &[setup::XZ],
+    tools: &[setup::XZ, python::TOOLS],
     prepare: |_| Ok(()),
     commands: &[
         Check { name: "scripts", arguments: "lint" },

@@ -1,0 +1,21 @@
+# Checks the dependencies against the RustSec database. The tests leave this out, because they must work offline.
+name: advisories
+on:
+  push:
+    branches: [main]
+  pull_request:
+  # New advisories appear without any change to this repository.
+  schedule:
+    - cron: "17 5 * * *"
+permissions:
+  contents: read
+jobs:
+  advisories:
+    runs-on: ubuntu-latest
+    container: rust:1.95-bookworm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      # xtask installs cargo-deny with a conda client from PyPI.
+      - run: apt-get update && apt-get install --yes python3-venv
+      - run: cargo xtask dependencies --advisories
