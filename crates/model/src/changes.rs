@@ -24,6 +24,7 @@ pub struct Changes {
     pub discards: bool,
     pub nodes: Vec<NodeId>,
     pub services: Vec<ServiceId>,
+    /// Includes those that a restore has begun or ceased to withhold from clients.
     pub tasks: Vec<TaskChange>,
 }
 
@@ -41,16 +42,27 @@ impl State {
     /// What changed since an earlier view of the same cluster.
     pub fn changes(&self, since: &State) -> Changes {
         let (old, new) = (&since.tables, &self.tables);
+        let volumes = self.volumes_moved_since(since);
+        let mut tasks: Vec<TaskChange> = old.tasks.diff(&new.tasks).map(task_change).collect();
+        let mut withheld = self.withholding_changes(since, &volumes);
+        let endpoints = old.endpoints_version != new.endpoints_version || !withheld.is_empty();
+        withheld.retain(|id| tasks.iter().all(|change| change.task != *id));
+        tasks.extend(withheld.into_iter().filter_map(|id| self.task(id)).map(|task| TaskChange {
+            task: task.id,
+            service: task.service,
+            node: task.node,
+            assignment: false,
+        }));
         Changes {
             cluster: old.cluster != new.cluster,
-            endpoints: old.endpoints_version != new.endpoints_version,
+            endpoints,
             trust: trust_version(old) != trust_version(new),
             logins: logins_version(old) != logins_version(new),
-            volumes: self.volumes_moved_since(since),
+            volumes,
             discards: !self.has_discards_of(since),
             nodes: old.nodes.diff(&new.nodes).map(|item| *key(&item)).collect(),
             services: old.services.diff(&new.services).map(|item| *key(&item)).collect(),
-            tasks: old.tasks.diff(&new.tasks).map(task_change).collect(),
+            tasks,
         }
     }
 }

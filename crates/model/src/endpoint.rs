@@ -47,11 +47,11 @@ pub fn of_service(state: &State, id: ServiceId) -> Option<ServiceEndpoints> {
 }
 
 /// Whether new connections may be sent to a task: it is ready, or its service keeps unhealthy tasks and has no better
-/// one.
+/// one. A task that waits for its dump takes none.
 pub fn takes_connections(state: &State, task: &Task) -> bool {
     // Tasks without an address are not announced before they are ready.
     let is_known = || task.is_up() && state.addresses_of_task(task).next().is_some();
-    task.serves() || is_known() && takes_any(state, task.service)
+    (task.serves() || is_known() && takes_any(state, task.service)) && !state.awaits_restore(task)
 }
 
 /// Whether connections come to whatever runs of a service: it keeps unhealthy tasks, and has no others.

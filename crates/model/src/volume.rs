@@ -16,6 +16,7 @@ pub mod moving;
 mod plain;
 pub mod protection;
 pub mod restoring;
+mod withholding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -56,7 +56,8 @@ pub fn task(view: &State, id: TaskId, now_ms: u64) -> Explanation {
     if !task.fills_slot() {
         return Explanation { verdict: over(task), ..Explanation::default() };
     }
-    if let Some(verdict) = SilentTasks::of(view, now_ms).why(task) {
+    if let Some(verdict) = SilentTasks::of(view, now_ms).why(task).or_else(|| withheld(view, task))
+    {
         return Explanation { verdict, ..Explanation::default() };
     }
     let Some(seen) = schedule::inspect(view, task, now_ms) else {
@@ -77,6 +78,14 @@ pub fn task(view: &State, id: TaskId, now_ms: u64) -> Explanation {
         verdict.push_str(&format!("; {} goes last, tasks keep failing there", node.name));
     }
     Explanation { verdict, obstacles: obstacles.collect(), remedies }
+}
+
+/// Why a task gets no connections although it is ready. One that is not ready has a reason of its own.
+pub fn withheld(view: &State, task: &Task) -> Option<String> {
+    let (volume, part) = task.serves().then(|| view.awaited_restore(task))??;
+    Some(format!(
+        "gets no connections until {volume}/{part} is restored; see `clusterctl volume inspect {volume}`"
+    ))
 }
 
 fn over(task: &Task) -> String {

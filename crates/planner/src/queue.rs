@@ -154,7 +154,8 @@ fn of_slot(state: &State, service: &Service, slot: &Slot<'_>, dependency: &Depen
     };
     let failed = |why: &str| Progress::Failed(format!("{why} in slot {}", slot.number()));
     let is_reached = |task: &&Task| task.node.is_some_and(|node| !state.is_down(node));
-    let serving = current().filter(is_reached).find(|task| task.serves());
+    let serving =
+        current().filter(is_reached).find(|task| task.serves() && !state.awaits_restore(task));
     let last = slot.exhausted().filter(|last| current().any(|task| task.id == last.id));
     let last = last.filter(|_| slot.lead().is_none());
     match (dependency.condition, serving, last) {

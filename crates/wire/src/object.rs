@@ -116,7 +116,10 @@ fn eligible(state: &State, service: &Service) -> u32 {
 
 /// The task does what it is for, on a node that is not down. Nobody connects to a job's.
 pub fn runs(state: &State, service: &Service, task: &Task) -> bool {
-    let is_at_work = if service.spec.mode.is_job() { task.is_up() } else { task.serves() };
+    let is_at_work = match service.spec.mode.is_job() {
+        true => task.is_up(),
+        false => task.serves() && !state.awaits_restore(task),
+    };
     is_at_work && task.node.is_some_and(|node| !state.is_down(node))
 }
 
@@ -215,7 +218,7 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
         restarts: task.restarts,
         not_before_ms: task.extras.not_before_ms,
         image: spec.map(|spec| spec.container.image.clone()).unwrap_or_default(),
-        ready: task.status.ready,
+        ready: task.status.ready && !state.awaits_restore(task),
         beside: task.extras.beside.map(|id| id.to_string()).unwrap_or_default(),
         crash_loop: task.reason == Reason::Restart
             && task.restarts > 1

@@ -74,6 +74,9 @@ pub struct Serving {
     pub created_at_ms: u64,
     /// It takes connections.
     pub is_ready: bool,
+    /// Only tasks of its own service find it by name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hidden: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +115,9 @@ impl Networks {
             for task in service.tasks {
                 let (slot, created_at_ms, is_ready) = (task.slot, task.created_at_ms, !task.waits);
                 let addresses = addresses(task.addresses)?.into_iter().collect();
-                tasks.insert(task.task_id, Serving { slot, addresses, created_at_ms, is_ready });
+                let is_hidden = task.hidden;
+                let serving = Serving { slot, addresses, created_at_ms, is_ready, is_hidden };
+                tasks.insert(task.task_id, serving);
             }
             for task in &service.gone {
                 tasks.remove(task);
@@ -157,7 +162,13 @@ mod tests {
     fn task(id: &str, last: u8) -> pb::NetworkTask {
         let address = format!("10.192.0.{last}");
         let addresses = vec![pb::NetworkAddress { network_id: "n".into(), address }];
-        pb::NetworkTask { task_id: id.into(), slot: 1, addresses, created_at_ms: 1, waits: false }
+        pb::NetworkTask {
+            task_id: id.into(),
+            slot: 1,
+            addresses,
+            created_at_ms: 1,
+            ..Default::default()
+        }
     }
 
     fn service(delta: bool, tasks: Vec<pb::NetworkTask>, gone: &[&str]) -> pb::Networks {

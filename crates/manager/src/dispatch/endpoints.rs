@@ -2,7 +2,8 @@
 //!
 //! A delta leads from one published state to the next. Every session begins with the full set of a published
 //! state and receives all deltas from a moment before. Deltas older than the full set do no harm: the last of
-//! them says about each task what the full set says.
+//! them says about each task what the full set says. A delta may have the version of the one before: a restore withholds
+//! tasks without raising it.
 //!
 //! As little as possible is sent. The version changes only with backends and ports; deltas name single tasks, and are
 //! batched for 30 µs per session; only sessions whose tasks wait for a withdrawal hear of it. Yet every worker follows
@@ -63,7 +64,7 @@ impl EndpointFeed {
 
     /// Whether the state has other endpoints than those published last.
     pub fn is_behind(&self, state: &State) -> bool {
-        lock(&self.published).endpoints_version() != state.endpoints_version()
+        !state.has_endpoints_of(&lock(&self.published))
     }
 
     /// Sends the delta to this state, if there is one. Returns how many sessions it went to.
@@ -71,7 +72,7 @@ impl EndpointFeed {
         // Replaced even without a delta, so that no old state stays in memory. Replaced before the delta is sent:
         // a session that subscribes too late for the delta has it in its full set.
         let last = std::mem::replace(&mut *lock(&self.published), state.clone());
-        if last.endpoints_version() == state.endpoints_version() || self.subscribers() == 0 {
+        if self.subscribers() == 0 || state.has_endpoints_of(&last) {
             return 0;
         }
         let delta = endpoint_delta(&last, state, &state.changes(&last));

@@ -203,6 +203,7 @@ fn task_entry(state: &State, id: TaskId) -> Option<pb::NetworkTask> {
         addresses,
         created_at_ms: task.created_at_ms,
         waits: !endpoint::takes_connections(state, task),
+        hidden: state.awaits_restore(task),
     })
 }
 

@@ -2,10 +2,12 @@
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::restore_volume_request::Source;
+use cluster_pb::dispatcher::v1 as dispatcher;
+use cluster_pb::dispatcher::v1::worker_message::Item;
 use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 
-use crate::harness::{Cluster, refusal};
+use crate::harness::{Cluster, refusal, spec};
 use crate::volumes::with_volume;
 
 fn protected(protection: Option<types::VolumeProtection>) -> Option<types::VolumeSpec> {
@@ -118,6 +120,46 @@ async fn what_cannot_be_done_for_a_part_is_refused_with_what_can() {
         Code::NotNow,
         "no earlier revision",
     );
+}
+
+#[tokio::test]
+async fn running_task_leaves_its_port_while_it_reads_a_dump() {
+    let cluster = Cluster::new().await;
+    let mut control = cluster.control(0);
+    let worker = cluster.worker("worker-1").await;
+    let mut home = worker.ready(&cluster.managers[0]).await;
+    control.update_data_settings(target("/dev/null/backups")).await.unwrap();
+    let published = types::ServiceSpec { ports: spec("db", 1, 5432).ports, ..with_volume() };
+    let request = control::CreateServiceRequest { spec: Some(published), ..Default::default() };
+    let id = control.create_service(request).await.unwrap().into_inner().id;
+    home.run(1).await;
+    home.until("the backend", |known| known.backends.get(&id).is_some_and(|it| it.len() == 1))
+        .await;
+    let running = control::GetServiceRequest { service: id.clone(), ..Default::default() };
+    let counted = control.get_service(running.clone()).await.unwrap().into_inner();
+    assert_eq!(counted.service.unwrap().running, 1);
+
+    let (backup_id, method) = ("00ff00ff".to_owned(), "dump".to_owned());
+    let dump = control::Backup { id: backup_id, method, ..Default::default() };
+    let request = control::RestoreVolumeRequest {
+        volume: "data".into(),
+        source: Some(Source::Backup(dump)),
+        restore_command: "read".into(),
+        ..Default::default()
+    };
+    let ticket = control.restore_volume(request).await.unwrap().into_inner().ticket;
+    home.until("the withdrawal", |known| known.backends[&id].is_empty()).await;
+    home.until("the order", |known| !known.volume_work.restore.is_empty()).await;
+    let counted = control.get_service(running).await.unwrap().into_inner();
+    assert_eq!(counted.service.unwrap().running, 0);
+    let listed = control.list_tasks(control::ListTasksRequest::default()).await.unwrap();
+    let task = listed.into_inner().tasks.remove(0);
+    assert!(!task.ready && task.message.contains("until data/1 is restored"), "{task:?}");
+
+    let finished = vec![dispatcher::FinishedWork { ticket, ..Default::default() }];
+    home.send(Item::VolumeReport(dispatcher::VolumeReport { finished, ..Default::default() }))
+        .await;
+    home.until("the backend again", |known| known.backends[&id].len() == 1).await;
 }
 
 #[tokio::test]

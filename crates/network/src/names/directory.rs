@@ -93,6 +93,9 @@ pub struct Task {
     /// The newer of two tasks has the larger number.
     pub created: u64,
     pub is_ready: bool,
+    /// Only tasks of its own service find it, which a replicated database may need to become ready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hidden: bool,
     /// By the network's id.
     pub addresses: BTreeMap<String, Ipv4Addr>,
 }

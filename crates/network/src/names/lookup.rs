@@ -293,6 +293,9 @@ impl Found<'_> {
     }
 
     fn address_of(&self, asker: &Asker, task: &Task) -> Option<Ipv4Addr> {
+        if task.is_hidden && self.itself(asker).is_none() {
+            return None;
+        }
         self.networks(asker).find_map(|(network, _)| task.addresses.get(network).copied())
     }
 }

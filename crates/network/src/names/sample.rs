@@ -20,7 +20,7 @@ fn service(name: &str, created: u64, network: &str, address: Option<[u8; 4]>) ->
 
 fn task(slot: &str, created: u64, is_ready: bool, ip: [u8; 4]) -> Task {
     let addresses = [(ip[1].to_string(), ip.into())].into();
-    Task { slot: slot.to_owned(), created, is_ready, addresses }
+    Task { slot: slot.to_owned(), created, is_ready, is_hidden: false, addresses }
 }
 
 pub fn index() -> Index {

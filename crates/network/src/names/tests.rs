@@ -81,6 +81,21 @@ fn found_by_itself(service: &str, slot: &str, name: &str, others: &[&str]) -> Ve
 }
 
 #[test]
+fn hidden_task_is_found_only_by_its_own_service() {
+    let mut directory = index().directory;
+    let db = directory.services.iter_mut().find(|known| known.name == "db").unwrap();
+    db.tasks[1].is_hidden = true;
+    let sibling = Ipv4Addr::new(10, 1, 0, 21);
+    let itself = Some(Itself { service: "db".into(), slot: "1".into(), ..Itself::default() });
+    let asker = Asker { itself, ..directory.askers[&CLIENT].clone() };
+    directory.askers.insert(sibling, asker);
+    let index = Index::new(directory);
+    assert_eq!(addresses_in(&index, CLIENT, "tasks.db."), Some(vec![21]));
+    assert_eq!(addresses_in(&index, CLIENT, "db-2."), Some(Vec::new()));
+    assert_eq!(addresses_in(&index, sibling, "db-2."), Some(vec![22]));
+}
+
+#[test]
 fn a_task_without_siblings_finds_itself_by_its_service_s_names() {
     for name in ["web.", "front.", "web-1.", "web.cluster.internal."] {
         // Nobody has told yet that it runs; another task of its slot still does.

@@ -6,6 +6,7 @@ mod copies;
 mod interrupted;
 mod random;
 mod restores;
+mod withholding;
 
 use cluster_model::spec::{Mount, MountKind, ServiceSpec};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};

@@ -3,7 +3,7 @@
 use cluster_model::{Observed, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
-use cluster_planner::SilentTasks;
+use cluster_planner::{SilentTasks, explain};
 use cluster_wire::dispatch::NOTHING_LISTENS;
 use cluster_wire::{Code, Failure, object};
 
@@ -60,7 +60,8 @@ impl<'a> Shown<'a> {
 
     pub fn task(&self, task: &Task) -> types::Task {
         let mut shown = object::task(self.state, task);
-        if let Some(why) = self.held.why(task).or_else(|| self.untaken(task)) {
+        let why = self.held.why(task).or_else(|| self.untaken(task));
+        if let Some(why) = why.or_else(|| explain::withheld(self.state, task)) {
             shown.message = why;
         } else if shown.message.starts_with(NOTHING_LISTENS) && self.has_end(task) {
             (shown.ready, shown.message) = (true, String::new());

@@ -76,6 +76,7 @@ fn service(name: &str, address: Option<[u8; 4]>, tasks: &[[u8; 4]]) -> Service {
         slot: (number + 1).to_string(),
         created: 1,
         is_ready: true,
+        is_hidden: false,
         addresses: [("1".to_owned(), (*ip).into())].into(),
     };
     Service {

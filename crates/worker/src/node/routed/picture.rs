@@ -104,6 +104,7 @@ pub(super) fn directory(
                 slot: task.slot.to_string(),
                 created: task.created_at_ms,
                 is_ready: task.is_ready,
+                is_hidden: task.is_hidden,
                 addresses: task.addresses.clone(),
             })
             .collect(),

@@ -8,6 +8,7 @@ fn told() -> Networks {
         addresses: BTreeMap::from([("net".to_owned(), address(last))]),
         created_at_ms: 1,
         is_ready: true,
+        is_hidden: false,
     };
     let joined =
         Membership { network: "net".into(), address: Some(address(200)), aliases: Vec::new() };

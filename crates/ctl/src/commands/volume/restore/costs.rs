@@ -12,6 +12,9 @@ use crate::commands::volume::view::BackupView;
 use crate::local_time::Zone;
 use crate::text::ago;
 
+const NO_CONNECTIONS: &str = "The task gets no new connections meanwhile. What clients write over open ones may \
+                              be lost, so stop them first.";
+
 /// Refuses what needs another flag, so that nobody agrees in vain.
 pub fn of(
     args: &Args,
@@ -41,6 +44,7 @@ pub fn of(
     } else {
         costs.push(format!("{shown} goes back to {data}."));
         costs.extend(command.map(|command| format!("`{command}` reads it in the task.")));
+        costs.extend(is_dump.then(|| NO_CONNECTIONS.to_owned()));
         costs.extend(of_away_home(args, target)?);
         costs.extend(of_present_data(args, target, earlier));
     }
