@@ -100,6 +100,7 @@ calls! {
     Write back_up_volume: BackUpVolumeRequest -> pb::BackUpVolumeResponse;
     Read list_backups: ListBackupsRequest -> pb::ListBackupsResponse;
     Write restore_volume: RestoreVolumeRequest -> pb::RestoreVolumeResponse;
+    Write cancel_restore: CancelRestoreRequest -> pb::CancelRestoreResponse;
     Write take_over_volume: TakeOverVolumeRequest -> pb::TakeOverVolumeResponse;
     Write roll_back_data: RollBackDataRequest -> pb::RollBackDataResponse;
     Read get_data_settings: GetDataSettingsRequest -> pb::GetDataSettingsResponse;

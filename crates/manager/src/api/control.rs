@@ -36,7 +36,7 @@ use cluster_pb::control::v1::control_server::Control;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::volumes::{backups, copies};
+use self::volumes::{backups, copies, restores};
 use crate::access::peer_of;
 use crate::access::users::name_of;
 use crate::context::Context;
@@ -131,6 +131,7 @@ control! {
     backups::back_up_volume(BackUpVolumeRequest) -> BackUpVolumeResponse;
     backups::list_backups(ListBackupsRequest) -> ListBackupsResponse;
     backups::restore_volume(RestoreVolumeRequest) -> RestoreVolumeResponse;
+    restores::cancel_restore(CancelRestoreRequest) -> CancelRestoreResponse;
     copies::take_over_volume(TakeOverVolumeRequest) -> TakeOverVolumeResponse;
     copies::roll_back_data(RollBackDataRequest) -> RollBackDataResponse;
     backups::get_data_settings(GetDataSettingsRequest) -> GetDataSettingsResponse;

@@ -147,7 +147,7 @@ async fn running_task_leaves_its_port_while_it_reads_a_dump() {
         restore_command: "read".into(),
         ..Default::default()
     };
-    let ticket = control.restore_volume(request).await.unwrap().into_inner().ticket;
+    let ticket = control.restore_volume(request.clone()).await.unwrap().into_inner().ticket;
     home.until("the withdrawal", |known| known.backends[&id].is_empty()).await;
     home.until("the order", |known| !known.volume_work.restore.is_empty()).await;
     let counted = control.get_service(running).await.unwrap().into_inner();
@@ -160,6 +160,18 @@ async fn running_task_leaves_its_port_while_it_reads_a_dump() {
     home.send(Item::VolumeReport(dispatcher::VolumeReport { finished, ..Default::default() }))
         .await;
     home.until("the backend again", |known| known.backends[&id].len() == 1).await;
+
+    let cancel = control::CancelRestoreRequest { volume: "data".into(), part: String::new() };
+    let refused = refusal(control.cancel_restore(cancel.clone()).await);
+    assert_refused(refused, Code::NotNow, "data/1 is not being restored");
+    control.restore_volume(request).await.unwrap();
+    home.until("the second withdrawal", |known| known.backends[&id].is_empty()).await;
+    let cancelled = control.cancel_restore(cancel).await.unwrap().into_inner();
+    assert_eq!((cancelled.parts, cancelled.warnings.len()), (vec!["data/1".to_owned()], 1));
+    home.until("the end of the restore", |known| {
+        known.backends[&id].len() == 1 && known.volume_work.restore.is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! What protects the data of volumes: settings, imports, and the way to each part's own changes.
 
 mod backups;
+mod cancelling;
 mod copies;
 mod restores;
 
@@ -78,6 +79,11 @@ impl Step<'_> {
                 return Ok(reply);
             }
             DataChange::LoseMachines => self.lose_machines(at_ms)?,
+            DataChange::CancelRestores { restores } => {
+                for (at, ticket) in restores {
+                    self.cancel_restore(at, *ticket, at_ms)?;
+                }
+            }
         }
         Ok(Reply::Done)
     }

@@ -94,6 +94,7 @@ impl Command {
                 change: DataChange::Part { change: PartChange::PlaceReplacement { .. }, .. },
                 ..
             } => OF_0_4,
+            Command::ChangeData { change: DataChange::CancelRestores { .. }, .. } => OF_0_4,
             Command::ChangeData { .. } => OF_PROTECTION,
             Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
             Command::By { command, .. } => command.set().max(OF_MONITORING),

@@ -46,6 +46,8 @@ pub enum DataChange {
     RollBack { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAt, u64)>, ticket: u64 },
     /// After a recovery: all workers are gone for good, and parts come back from their newest backups.
     LoseMachines,
+    /// Cancels the restores that have these tickets, all or none.
+    CancelRestores { restores: Vec<(PartAt, u64)> },
 }
 
 /// A part as its proposer saw it.

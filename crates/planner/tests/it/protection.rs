@@ -2,6 +2,7 @@
 
 mod backups;
 mod btrfs;
+mod cancelling;
 mod copies;
 mod interrupted;
 mod random;

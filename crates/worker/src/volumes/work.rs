@@ -252,7 +252,7 @@ async fn keep_up(volumes: &Volumes) {
         let mut is_left = false;
         for copy in work.discard {
             let is_done = lock(&volumes.done).discarded.contains(&copy);
-            is_left |= !is_done && !discard(volumes, copy).await;
+            is_left |= !is_done && (is_claimed(volumes, &copy) || !discard(volumes, copy).await);
         }
         let again = async {
             match is_left {
@@ -275,6 +275,12 @@ async fn keep(volumes: &Volumes, part: pb::SizedPart) {
     if let Err(error) = rounds::blocking(keep).await {
         tracing::warn!(%error, volume = copy.volume, "a volume does not get its room");
     }
+}
+
+/// A restore that was cancelled may still be creating the copy, which would then stay for good.
+fn is_claimed(volumes: &Volumes, copy: &pb::PartCopy) -> bool {
+    copy_from_pb(copy.clone())
+        .is_ok_and(|copy| !volumes.claims.claim(volumes.node.data.part(&copy), 0).is_only())
 }
 
 /// The managers gave this copy up by name. Returns whether nothing is left to do.
@@ -311,4 +317,24 @@ async fn discard(volumes: &Volumes, copy: pb::PartCopy) -> bool {
         volumes.news.notify_one();
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volumes::sized::bench::{self, Bench};
+
+    #[tokio::test(start_paused = true)]
+    async fn copy_is_discarded_only_after_its_cancelled_restore_has_ended() {
+        let bench = Bench::new();
+        let (folder, volumes) = (bench.copy(1), bench.volumes(bench.file_systems.clone()));
+        std::fs::create_dir(&folder).expect("created");
+        let restore = volumes.claims.claim(folder.clone(), 7);
+        volumes.follow(pb::VolumeWork { discard: vec![bench::copy(1)], ..Default::default() });
+        tokio::time::timeout(REPEAT * 2, keep_up(&volumes)).await.expect_err("it does not end");
+        assert!(folder.exists());
+        drop(restore);
+        tokio::time::timeout(REPEAT * 2, keep_up(&volumes)).await.expect_err("it does not end");
+        assert!(!folder.exists());
+    }
 }

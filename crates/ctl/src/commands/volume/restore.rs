@@ -3,6 +3,7 @@
 //! *Flow.* `earlier` finds the data that the user means, `costs` says what will happen, and the user agrees. Only then
 //! the managers are asked, for exactly that data: a backup that was made meanwhile does not take its place.
 
+mod cancel;
 mod costs;
 mod earlier;
 
@@ -61,6 +62,10 @@ pub struct Args {
     #[arg(long, value_name = "COMMAND", conflicts_with = "snapshot")]
     restore_command: Option<String>,
 
+    /// Cancel the restore that is in progress, and go on with the data that the part has
+    #[arg(long, conflicts_with_all = ["source", "as_volume", "node", "home_is_off", "restore_command"])]
+    cancel: bool,
+
     #[command(flatten)]
     consent: Consent,
 
@@ -86,6 +91,9 @@ struct RestoreView {
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let (named, aside) = earlier::parted(args)?;
+    if args.cancel {
+        return cancel::run(named, args.output, invocation).await;
+    }
     let mut client = invocation.client()?;
     client.refuse_unless_protects_volumes().await?;
     let volumes = all(false, false, invocation).await?;

@@ -4,6 +4,7 @@ pub mod backups;
 pub mod btrfs;
 pub mod copies;
 mod protection;
+pub mod restores;
 
 use std::collections::BTreeMap;
 

@@ -37,6 +37,7 @@ enum Op {
     TakeOver,
     Move(u64),
     Restore(u8),
+    Cancel,
     Reset,
 }
 
@@ -56,6 +57,7 @@ fn op() -> impl Strategy<Value = Op> {
         2 => Just(Op::TakeOver),
         1 => node().prop_map(Op::Move),
         3 => (0..4u8).prop_map(Op::Restore),
+        1 => Just(Op::Cancel),
         1 => Just(Op::Reset),
     ]
 }
@@ -156,6 +158,10 @@ fn step(world: &mut World, volume: &str, op: &Op) -> Option<()> {
                 _ => Earlier::Aside(part.asides.last()?.number),
             };
             of_part(PartChange::Restore { from, node: None, home_is_off: true, ticket })
+        }
+        Op::Cancel => {
+            let restores = vec![(world.at(volume), part.restore.as_ref()?.ticket)];
+            Command::ChangeData { change: DataChange::CancelRestores { restores }, at_ms }
         }
         Op::Reset => Command::ResetPart { volume: name, part: FIRST, at_ms },
     };

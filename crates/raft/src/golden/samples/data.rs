@@ -175,6 +175,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             "data-roll-back",
             data(DataChange::RollBack { id: SERVICE, version: 9, to: 1, parts, ticket: 7 }),
         ),
+        ("data-cancel-restores", data(DataChange::CancelRestores { restores: vec![(at(1), 6)] })),
         ("data-lose-machines", data(DataChange::LoseMachines)),
     ];
     story().into_iter().filter(|(name, _)| !name.is_empty()).chain(others).collect()

@@ -2,10 +2,10 @@
 
 use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::control::v1::{
-    BackUpVolumeRequest, BackUpVolumeResponse, Backup, ListBackupsRequest, ListBackupsResponse,
-    PartBackups, RestoreVolumeRequest, RestoreVolumeResponse, RollBackDataRequest,
-    RollBackDataResponse, RolledBackPart, SecondCopy, SetAside, TakeOverVolumeRequest,
-    TakeOverVolumeResponse, VolumePart, VolumeSnapshot,
+    BackUpVolumeRequest, BackUpVolumeResponse, Backup, CancelRestoreRequest, CancelRestoreResponse,
+    ListBackupsRequest, ListBackupsResponse, PartBackups, RestoreVolumeRequest,
+    RestoreVolumeResponse, RollBackDataRequest, RollBackDataResponse, RolledBackPart, SecondCopy,
+    SetAside, TakeOverVolumeRequest, TakeOverVolumeResponse, VolumePart, VolumeSnapshot,
 };
 use serde_json::{Value, json};
 
@@ -153,6 +153,19 @@ fn a_restore_ends_with_the_name_of_what_was_set_aside() {
     let failed = VolumePart { restored: ended(TICKET, "no room"), ..part() };
     let (ran, _manager) = run(&[part(), failed], "volume restore -y db");
     assert!(ran.code == 1 && ran.err.contains("cause: no room"), "{}", ran.err);
+}
+
+#[test]
+fn cancelling_names_the_parts_and_begins_no_restore() {
+    let script = story(two_copies(), &[part()]).answer(|_: &CancelRestoreRequest| {
+        let parts = vec!["db/1".into(), "log/1".into()];
+        Ok(CancelRestoreResponse { parts, warnings: vec!["check the data".into()] })
+    });
+    let (ran, manager) = crate::testing::run(script, &["volume", "restore", "--cancel", "db/1~7"]);
+    assert_eq!((ran.code, ran.out.as_str()), (0, "db/1\nlog/1\n"), "{}", ran.err);
+    has(&ran.err, &["warning: check the data"]);
+    assert_eq!(manager.sent::<CancelRestoreRequest>()[0].part, "1");
+    assert!(manager.sent::<RestoreVolumeRequest>().is_empty());
 }
 
 #[test]
