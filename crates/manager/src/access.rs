@@ -77,6 +77,7 @@ pub const TABLE: &[(&str, Admit)] = &[
     ("/cluster.control.v1.Control/ListBackups", ADMIN),
     ("/cluster.control.v1.Control/RestoreVolume", ADMIN),
     ("/cluster.control.v1.Control/CancelRestore", ADMIN),
+    ("/cluster.control.v1.Control/RemoveSetAside", ADMIN),
     ("/cluster.control.v1.Control/TakeOverVolume", ADMIN),
     ("/cluster.control.v1.Control/RollBackData", ADMIN),
     ("/cluster.control.v1.Control/GetDataSettings", ADMIN),

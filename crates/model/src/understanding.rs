@@ -29,6 +29,8 @@ pub const KNOWS_DOCKER: u32 = 7;
 /// From this one on a home can fill a replacement beside the second copy. Older workers would let the replacement's node
 /// renew their lease during a takeover.
 pub const KNOWS_REPLACEMENTS: u32 = 8;
+/// From this one on workers delete set-aside data from an image when a user removes it.
+pub const REMOVES_ASIDES: u32 = 8;
 
 const LABEL: &str = "cluster.understands";
 /// Where the worker has a router for its tasks: the largest packet that its machine sends to others.

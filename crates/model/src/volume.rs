@@ -124,6 +124,10 @@ pub struct Part {
     pub snapshots: Vec<Snapshot>,
     #[serde(default, skip_serializing_if = "unset")]
     pub asides: Vec<Aside>,
+    /// The numbers of the last asides that users removed. A worker deletes these from an image that stays in use. It
+    /// keeps other unlisted ones for 7 days, because recovered managers may not know of them.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub removed_asides: Vec<u64>,
     #[serde(default, skip_serializing_if = "unset")]
     pub backups: Backups,
     #[serde(default, skip_serializing_if = "unset")]
@@ -206,6 +210,7 @@ impl Part {
             replacement: None,
             snapshots: Vec::new(),
             asides: Vec::new(),
+            removed_asides: Vec::new(),
             backups: Backups::default(),
             restore: None,
             restored: None,

@@ -101,6 +101,7 @@ calls! {
     Read list_backups: ListBackupsRequest -> pb::ListBackupsResponse;
     Write restore_volume: RestoreVolumeRequest -> pb::RestoreVolumeResponse;
     Write cancel_restore: CancelRestoreRequest -> pb::CancelRestoreResponse;
+    Write remove_set_aside: RemoveSetAsideRequest -> pb::RemoveSetAsideResponse;
     Write take_over_volume: TakeOverVolumeRequest -> pb::TakeOverVolumeResponse;
     Write roll_back_data: RollBackDataRequest -> pb::RollBackDataResponse;
     Read get_data_settings: GetDataSettingsRequest -> pb::GetDataSettingsResponse;

@@ -1,5 +1,6 @@
 //! `volume create|ls|inspect|update|move|backup|restore|rm` and more: data that outlives the tasks that use it.
 
+mod aside;
 mod backups;
 mod create;
 mod growing;
@@ -51,19 +52,20 @@ pub enum Verb {
     Takeover(takeover::Args),
     /// Discard data: the next task starts with an empty part
     Reset(ResetArgs),
-    /// Remove volumes that no service uses, with their data
+    /// Remove volumes that no service uses, with their data, or data that was set aside
     Rm(RmArgs),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct ResetArgs {
-    /// Such as db/1; the volume's name alone if it has one part
+    /// Such as db/1, or db/1~7 for only what was set aside; the volume's name alone if it has one part
     #[arg(required = true, value_name = "VOLUME[/PART]")]
     parts: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct RmArgs {
+    /// Such as db, or db/1~7 for only what was set aside
     #[arg(required = true, value_name = "VOLUME")]
     names: Vec<String>,
 }
@@ -84,6 +86,9 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
         Verb::Reset(args) => {
             let mut client = invocation.client()?;
             for_each(invocation, &args.parts, async |invocation, text| {
+                if let Some((named, number)) = aside::parse(text)? {
+                    return aside::remove(named, number, invocation).await;
+                }
                 let (volume, part) = part(text);
                 let reset = client.reset_volume(ResetVolumeRequest { volume, part }).await?;
                 invocation.printer.data(&reset.part)
@@ -93,6 +98,9 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
         Verb::Rm(args) => {
             let mut client = invocation.client()?;
             for_each(invocation, &args.names, async |invocation, name| {
+                if let Some((named, number)) = aside::parse(name)? {
+                    return aside::remove(named, number, invocation).await;
+                }
                 if name.contains('/') {
                     return Err(Error::usage(format!("`{name}` is a part of a volume")).hint(
                         format!("`clusterctl volume reset {name}` gives up its data alone"),

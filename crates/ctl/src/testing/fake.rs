@@ -460,6 +460,7 @@ usual! {
     list_backups(ListBackupsRequest) -> ListBackupsResponse: |_, _| Default::default();
     restore_volume(RestoreVolumeRequest) -> RestoreVolumeResponse: |_, _| Default::default();
     cancel_restore(CancelRestoreRequest) -> CancelRestoreResponse: |_, _| Default::default();
+    remove_set_aside(RemoveSetAsideRequest) -> RemoveSetAsideResponse: |_, _| Default::default();
     take_over_volume(TakeOverVolumeRequest) -> TakeOverVolumeResponse: |_, _| Default::default();
     roll_back_data(RollBackDataRequest) -> RollBackDataResponse: |_, _| Default::default();
     get_data_settings(GetDataSettingsRequest) -> GetDataSettingsResponse: |_, _| Default::default();

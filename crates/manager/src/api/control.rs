@@ -132,6 +132,7 @@ control! {
     backups::list_backups(ListBackupsRequest) -> ListBackupsResponse;
     backups::restore_volume(RestoreVolumeRequest) -> RestoreVolumeResponse;
     restores::cancel_restore(CancelRestoreRequest) -> CancelRestoreResponse;
+    restores::remove_set_aside(RemoveSetAsideRequest) -> RemoveSetAsideResponse;
     copies::take_over_volume(TakeOverVolumeRequest) -> TakeOverVolumeResponse;
     copies::roll_back_data(RollBackDataRequest) -> RollBackDataResponse;
     backups::get_data_settings(GetDataSettingsRequest) -> GetDataSettingsResponse;

@@ -123,6 +123,7 @@ fn sizes(state: &State, node: NodeId) -> Vec<pb::SizedPart> {
         snapshots: part.volume.spec.protection.snapshots_kept(),
         known_snapshots: part.kept.snapshots.iter().map(|snapshot| snapshot.number).collect(),
         asides: part.asides(node),
+        removed_asides: part.kept.removed_asides.clone(),
     });
     parts.filter(|part| part.size_bytes > 0).collect()
 }

@@ -114,6 +114,12 @@ async fn what_cannot_be_done_for_a_part_is_refused_with_what_can() {
             control::RestoreVolumeRequest { volume: "data".into(), source, ..Default::default() };
         assert_refused(refusal(control.restore_volume(request).await), code, words);
     }
+    let aside =
+        control::RemoveSetAsideRequest { volume: "data".into(), part: "1".into(), number: 7 };
+    assert_refused(refusal(control.remove_set_aside(aside).await), Code::NotFound, "data/1~7");
+    // As clusterctl 0.3.0 sends it.
+    let reset = control::ResetVolumeRequest { volume: "data".into(), part: "1~7".into() };
+    assert_refused(refusal(control.reset_volume(reset).await), Code::NotFound, "set-aside data");
     let back = control::RollBackDataRequest { id: service.id, ..Default::default() };
     assert_refused(
         refusal(control.roll_back_data(back).await),

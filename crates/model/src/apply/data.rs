@@ -1,5 +1,6 @@
 //! What protects the data of volumes: settings, imports, and the way to each part's own changes.
 
+mod asides;
 mod backups;
 mod cancelling;
 mod copies;
@@ -124,6 +125,7 @@ impl Step<'_> {
                     part.asides.retain(|aside| aside.number != *number);
                 });
             }
+            PartChange::RemoveAside { number } => self.remove_aside(at, *number, at_ms)?,
             PartChange::BeginRun { run, after } => self.begin_run(at, run, *after)?,
             PartChange::Restore { from, node, home_is_off, ticket } => {
                 self.begin_restore(at, from, (*node, *home_is_off), *ticket, at_ms)?;

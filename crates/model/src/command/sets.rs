@@ -95,6 +95,10 @@ impl Command {
                 ..
             } => OF_0_4,
             Command::ChangeData { change: DataChange::CancelRestores { .. }, .. } => OF_0_4,
+            Command::ChangeData {
+                change: DataChange::Part { change: PartChange::RemoveAside { .. }, .. },
+                ..
+            } => OF_0_4,
             Command::ChangeData { .. } => OF_PROTECTION,
             Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
             Command::By { command, .. } => command.set().max(OF_MONITORING),

@@ -133,7 +133,9 @@ impl State {
             return FORMAT;
         }
         let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
-        if parts.any(|part| part.replacement.is_some()) || self.certificates().has_rotated_ca() {
+        if parts.any(|part| part.replacement.is_some() || !part.removed_asides.is_empty())
+            || self.certificates().has_rotated_ca()
+        {
             FORMAT
         } else if self.monitoring.is_some() {
             NINTH_FORMAT

@@ -100,6 +100,10 @@ pub enum PartChange {
     DropAside {
         number: u64,
     },
+    /// A user removes what was set aside under this number before its time is over.
+    RemoveAside {
+        number: u64,
+    },
     /// Refused while other work is under way, or the last backup is not the one whose try had the ticket `after`.
     BeginRun {
         run: Run,

@@ -1,5 +1,6 @@
 //! Second copies, takeovers, backups and restores, as the leader plans them and workers report them.
 
+mod asides;
 mod backups;
 mod btrfs;
 mod cancelling;

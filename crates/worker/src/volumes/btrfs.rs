@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::process::Command;
 
@@ -25,6 +25,8 @@ const SUPERBLOCK: u64 = 64 << 10;
 const MAGIC: (u64, [u8; 8]) = (0x40, *b"_BHRfS_M");
 const UUID: u64 = 0x20;
 const TOTAL_BYTES: u64 = 0x70;
+/// The root directory of every subvolume has this inode number, and nothing else has.
+const SUBVOLUME_INODE: u64 = 256;
 /// Only those who administer the machine see attributes of this kind.
 const NOTE: &str = "trusted.cluster.history";
 
@@ -129,6 +131,32 @@ pub(super) fn delete(subvolume: &Path) -> io::Result<()> {
         true => call("btrfs", &["subvolume", "delete"], &[subvolume]).map(drop),
         false => Ok(()),
     }
+}
+
+/// The nested subvolumes are found by their inodes: tasks choose their names, so a listing cannot be parsed safely.
+pub(super) fn delete_recursively(subvolume: &Path) -> io::Result<()> {
+    if nested(subvolume)?.is_none() {
+        return delete(subvolume);
+    }
+    let (mut directories, mut found) = (vec![subvolume.to_owned()], Vec::new());
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(&directory)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                directories.push(entry.path());
+            }
+        }
+        if directory.symlink_metadata()?.ino() == SUBVOLUME_INODE {
+            // A subvolume cannot be deleted from one that is read-only.
+            if is_read_only(&directory)? {
+                let paths = [directory.as_path(), Path::new("ro"), Path::new("false")];
+                call("btrfs", &["property", "set", "-t", "subvol"], &paths)?;
+            }
+            found.push(directory);
+        }
+    }
+    // Each was found after the one that contains it.
+    found.iter().rev().try_for_each(|path| delete(path))
 }
 
 /// The kernel frees what deleted subvolumes had in the background, and by itself begins only after 30 seconds.

@@ -77,6 +77,10 @@ pub trait FileSystems: Send + Sync {
     fn snapshot(&self, from: &Path, to: &Path, writable: bool) -> io::Result<()>;
     /// One that is not there is fine.
     fn delete(&self, subvolume: &Path) -> io::Result<()>;
+    /// Also deletes the subvolumes that a task has created inside it. Simulated file systems have none.
+    fn delete_recursively(&self, subvolume: &Path) -> io::Result<()> {
+        self.delete(subvolume)
+    }
     /// Waits until the room of deleted subvolumes is free.
     fn reclaim(&self, copy: &Path) -> io::Result<()>;
     /// The size of the data that no other subvolume shares. Simulated file systems never fill, and do not measure it.

@@ -11,7 +11,6 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use cluster_daemon::{blocking, date_ms, lock};
-use cluster_model::volume::restoring::ASIDE_MS;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::Notify;
 
@@ -193,12 +192,8 @@ async fn look_after(volumes: &Volumes, copy: PathBuf, part: &pb::SizedPart, need
 /// The newest snapshot is the way back from an update that fills the image, so it goes only if that frees enough space.
 /// Older ones are not measured: blocks that they share with each other count as exclusive to none of them.
 fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::Result<Kept> {
-    for number in subvolumes.list(Shelf::Aside)? {
-        if !part.asides.contains(&number)
-            && subvolumes.aside_age(number)? >= Duration::from_millis(ASIDE_MS)
-        {
-            subvolumes.delete(Shelf::Aside, number)?;
-        }
+    if subvolumes.prune_asides(&part.asides, &part.removed_asides)? {
+        subvolumes.reclaim()?;
     }
     let numbers = subvolumes.list(Shelf::Snapshots)?;
     let surplus = numbers.len().saturating_sub(part.snapshots as usize);

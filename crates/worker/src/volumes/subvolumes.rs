@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use cluster_model::volume::restoring::ASIDE_MS;
 use cluster_runtime::within::unfinished;
 use nix::fcntl::{Flock, FlockArg};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -223,6 +224,27 @@ impl Subvolumes {
     /// [`Self::replace`] was done with this number.
     pub fn has_replaced(&self, number: u64) -> io::Result<bool> {
         Ok(self.history(&self.data())?.replaced == self.aside_name(number))
+    }
+
+    /// Deletes the set-aside data that users `removed`, and what has expired and is not `kept`. Returns whether any was
+    /// deleted. A failed deletion is only logged, so that it does not hold up snapshots and second copies.
+    pub fn prune_asides(&self, kept: &[u64], removed: &[u64]) -> io::Result<bool> {
+        let mut has_deleted = false;
+        for number in self.list(Shelf::Aside)? {
+            let has_expired = !kept.contains(&number)
+                && self.aside_age(number)? >= Duration::from_millis(ASIDE_MS);
+            if !has_expired && !removed.contains(&number) {
+                continue;
+            }
+            let path = self.path(Shelf::Aside, number);
+            match self.file_systems.delete_recursively(&path) {
+                Ok(()) => has_deleted = true,
+                Err(error) => {
+                    tracing::warn!(%error, path = %path.display(), "failed to delete set-aside data");
+                }
+            }
+        }
+        Ok(has_deleted)
     }
 
     /// How long ago it was set aside.

@@ -5,7 +5,8 @@ mod recovering;
 mod story;
 
 use cluster_pb::control::v1::{
-    GetServiceResponse, MoveVolumeRequest, Volume, VolumePart, WatchServiceResponse,
+    GetServiceResponse, MoveVolumeRequest, RemoveSetAsideRequest, RemoveVolumeRequest,
+    ResetVolumeRequest, Volume, VolumePart, WatchServiceResponse,
 };
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_pb::types::v1::{Service, ServiceSpec, Task, VolumeSpec};
@@ -114,4 +115,20 @@ fn what_is_brought_in_has_a_place() {
     let line = ["volume", "create", "--from", "worker-1", "db"];
     let (ran, _manager) = run(Script::default(), &line);
     assert!(ran.code == 2 && ran.err.contains("NODE:PATH"), "{}", ran.err);
+}
+
+#[test]
+fn rm_and_reset_of_set_aside_data_leave_the_live_data_alone() {
+    for verb in ["rm", "reset"] {
+        let (ran, manager) = run(Script::default(), &["volume", verb, "db/1~2"]);
+        assert_eq!(ran.code, 0, "{}", ran.err);
+        let wanted = RemoveSetAsideRequest { volume: "db".into(), part: "1".into(), number: 2 };
+        assert_eq!(manager.sent::<RemoveSetAsideRequest>(), [wanted]);
+        assert!(manager.sent::<ResetVolumeRequest>().is_empty());
+        assert!(manager.sent::<RemoveVolumeRequest>().is_empty());
+
+        let (ran, _manager) = run(Script::default(), &["volume", verb, "db/1~x"]);
+        assert!(ran.code != 0 && ran.err.contains("VOLUME/PART~NUMBER"), "{}", ran.err);
+        assert!(!ran.err.contains("volume reset"), "{}", ran.err);
+    }
 }

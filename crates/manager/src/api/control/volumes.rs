@@ -270,6 +270,11 @@ fn find_part(state: &State, name: &str, part: &str) -> Result<PartName, Failure>
     let found = node.or_else(|| part.parse().ok()).filter(|part| volume.parts.contains_key(part));
     found.ok_or_else(|| {
         let message = match names() {
+            // To name the parts here would lead a user who wants to delete it to the live data.
+            _ if part.contains('~') => format!(
+                "`{name}/{part}` names set-aside data, which only `clusterctl volume restore` and, from \
+                 0.4.0 on, `clusterctl volume rm` accept"
+            ),
             known if known.is_empty() => {
                 format!("no task has used volume `{name}` yet, so it has no part")
             }

@@ -96,6 +96,7 @@ fn hold(state: &State, part: Named<'_>, second: &SecondCopy) -> pb::HoldPart {
         continues: second.continues.clone(),
         set_aside: second.sets_aside,
         asides: part.asides(second.node),
+        removed_asides: part.kept.removed_asides.clone(),
         images: images_of(state, part.kept, second.node),
         takeover: second.takeover.as_ref().map_or(0, |takeover| takeover.order),
         home_has_stopped,

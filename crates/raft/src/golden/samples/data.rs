@@ -165,6 +165,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ),
         ("data-call-off", part(1, PartChange::CallOffTakeover { order: ORDER })),
         ("data-drop-aside", part(1, PartChange::DropAside { number: 3 })),
+        ("data-remove-aside", part(1, PartChange::RemoveAside { number: 3 })),
         ("data-verify", part(1, PartChange::BeginRun { run: run(Work::Verify), after: Some(3) })),
         (
             "data-restore-aside",

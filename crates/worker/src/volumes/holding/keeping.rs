@@ -145,9 +145,9 @@ impl Holder {
             let looked = async {
                 let store = self.store(held).await;
                 self.open(held, &store, item.size_bytes, Some(item)).await?;
-                let asides = item.asides.clone();
+                let (kept, removed) = (item.asides.clone(), item.removed_asides.clone());
                 let tidy = move |store: &Store| {
-                    store.drop_old_asides(&asides)?;
+                    store.subvolumes.prune_asides(&kept, &removed)?;
                     store.subvolumes.space()
                 };
                 io::Result::Ok((store.run(tidy).await?, store.claim))

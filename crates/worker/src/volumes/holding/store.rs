@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use cluster_model::mutants::{Mutant, is};
 use serde::{Deserialize, Serialize};
@@ -23,8 +23,6 @@ use crate::volumes::subvolumes::{Shelf, Subvolumes};
 const INCOMING: &str = "incoming";
 const NOTE: &str = "held.json";
 const NOTE_VERSION: u32 = 1;
-/// How long data stays that is set aside and that the managers do not name.
-const ASIDE: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Whoever has it, or a clone, is the only one who changes the copy's rounds.
 #[derive(Clone)]
@@ -171,15 +169,6 @@ impl Store {
             0 => Ok(()),
             lacks => self.mount((space.size_bytes + lacks).next_multiple_of(32 << 20)),
         }
-    }
-
-    pub fn drop_old_asides(&self, named: &[u64]) -> io::Result<()> {
-        for number in self.subvolumes.list(Shelf::Aside)? {
-            if !named.contains(&number) && self.subvolumes.aside_age(number)? > ASIDE {
-                self.subvolumes.delete(Shelf::Aside, number)?;
-            }
-        }
-        Ok(())
     }
 }
 

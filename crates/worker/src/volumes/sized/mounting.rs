@@ -177,6 +177,10 @@ impl FileSystems for ImageFiles {
         btrfs::delete(subvolume)
     }
 
+    fn delete_recursively(&self, subvolume: &Path) -> io::Result<()> {
+        btrfs::delete_recursively(subvolume)
+    }
+
     fn reclaim(&self, copy: &Path) -> io::Result<()> {
         btrfs::reclaim(copy)
     }

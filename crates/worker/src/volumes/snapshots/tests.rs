@@ -75,6 +75,30 @@ fn the_oldest_snapshots_go_but_none_that_a_restore_reads() {
 }
 
 #[test]
+fn removed_aside_is_deleted_at_once_with_its_nested_subvolumes() {
+    let bench = Bench::new();
+    let part = bench.btrfs(1);
+    start(&part, 1, true);
+    part.snapshot(Shelf::Aside, 2).expect("created");
+    let inner = part.data().join("directory/inner");
+    fs::create_dir(part.data().join("directory")).expect("created");
+    bench.file_systems.create(&inner).expect("created");
+    bench.file_systems.snapshot(&inner, &inner.join("read-only"), false).expect("created");
+    let mut file = File::create(inner.join("large")).expect("created");
+    io::copy(&mut io::repeat(7).take(40 << 20), &mut file).expect("written");
+    file.sync_all().expect("synced");
+    drop(file);
+    // As after a takeover.
+    part.set_aside(3).expect("set aside");
+    let before = part.space().expect("measured").free_bytes;
+
+    let wanted = pb::SizedPart { asides: vec![2], removed_asides: vec![3], ..keeping(2) };
+    prune(&part, &wanted, &[]).expect("pruned");
+    assert_eq!(part.list(Shelf::Aside).expect("listed"), [2]);
+    assert!(part.space().expect("measured").free_bytes > before + (20 << 20));
+}
+
+#[test]
 fn newest_snapshot_of_a_full_volume_is_deleted_only_if_that_frees_space() {
     let bench = Bench::new();
     let part = bench.btrfs(1);

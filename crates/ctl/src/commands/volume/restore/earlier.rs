@@ -1,7 +1,6 @@
 //! Which earlier data of a part the user means.
 
 use cluster_client::Error;
-use cluster_compose::values::digits;
 use cluster_input::quote::shown;
 use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::control::v1::{Backup, SetAside, Volume, VolumePart, VolumeSnapshot};
@@ -9,7 +8,7 @@ use cluster_wire::backups::{SET_ASIDE, is_dump};
 
 use super::Args;
 use crate::commands::volume::protection::ProtectionView;
-use crate::commands::volume::{backups, part, part_of, unknown};
+use crate::commands::volume::{aside, backups, part, part_of, unknown};
 use crate::invocation::Invocation;
 use crate::local_time::Zone;
 
@@ -42,12 +41,8 @@ impl<'a> Target<'a> {
 
 /// `db/1~7`: the part, and the number of what was set aside.
 pub fn parted(args: &Args) -> Result<(&str, Option<u64>), Error> {
-    let Some((part, number)) = args.part.split_once('~') else { return Ok((&args.part, None)) };
+    let Some((part, number)) = aside::parse(&args.part)? else { return Ok((&args.part, None)) };
     let text = shown(&args.part);
-    let number = digits(number).ok_or_else(|| {
-        Error::usage(format!("`{text}` is not VOLUME/PART~NUMBER"))
-            .hint("`clusterctl volume inspect` shows what was set aside, such as db/1~7")
-    })?;
     if args.at.is_some() || args.backup.is_some() || args.snapshot.is_some() {
         let message =
             format!("`{text}` names the data already: leave out --at, --backup and --snapshot");

@@ -1,6 +1,6 @@
-//! Cancels restores.
+//! Cancels restores, and removes what they set aside.
 
-use cluster_model::volume::change::DataChange;
+use cluster_model::volume::change::{DataChange, PartChange};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::data::group::Groups;
 use cluster_wire::{Code, Failure};
@@ -35,4 +35,18 @@ pub async fn cancel_restore(
     change(context, DataChange::CancelRestores { restores }).await?;
     tracing::info!(parts = ?response.parts, "restores were cancelled");
     Ok(response)
+}
+
+pub async fn remove_set_aside(
+    context: &Context,
+    request: pb::RemoveSetAsideRequest,
+) -> Result<pb::RemoveSetAsideResponse, Failure> {
+    let pb::RemoveSetAsideRequest { volume, part, number } = request;
+    refuse_plain(context, &volume).await?;
+    let state = context.read(false).await?.state;
+    let (at, _) = part_at(&state, &volume, &part)?;
+    let name = format!("{at}~{number}");
+    change(context, DataChange::Part { at, change: PartChange::RemoveAside { number } }).await?;
+    tracing::info!(name, "set-aside data was removed");
+    Ok(pb::RemoveSetAsideResponse { name })
 }

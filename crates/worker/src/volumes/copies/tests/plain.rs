@@ -235,7 +235,7 @@ async fn an_old_home_waits_for_its_container_and_keeps_what_that_wrote() {
     let Pair { a, b, root: _root, .. } = current().await;
     a.give(1, &[1], 1);
     let (ship, hold) = pair(1, ("b", 2), ("a", 3));
-    a.hold(&[pb::HoldPart { continues: vec![1], set_aside: 4, ..hold }]);
+    a.hold(&[pb::HoldPart { continues: vec![1], set_aside: 4, ..hold.clone() }]);
     b.ship(&[ship]);
     b.write(1, 2, "new home");
     sleep(LEASE * 2).await;
@@ -246,6 +246,10 @@ async fn an_old_home_waits_for_its_container_and_keeps_what_that_wrote() {
     let aside = fs::read_to_string(a.folder(1, 3).join("aside/4/file")).expect("kept");
     assert_eq!((aside.as_str(), a.held(1, 3).as_deref()), ("last words", Some("new home")));
     assert!(!a.folder(1, 1).exists());
+
+    a.hold(&[pb::HoldPart { removed_asides: vec![4], ..hold }]);
+    let aside = a.folder(1, 3).join("aside/4");
+    until(|| (!aside.exists()).then_some(()).ok_or("the removed data is still there")).await;
 }
 
 #[tokio::test(start_paused = true)]
