@@ -89,7 +89,7 @@ fn described(shown: &str, earlier: &Earlier, now_ms: u64) -> String {
 fn command(args: &Args, target: &Target) -> Result<String, Error> {
     args.restore_command.clone().or(target.protection().restore_command).ok_or_else(|| {
         Error::usage("this backup is a dump, and the volume has no command that reads it")
-            .hint("add for example --restore-command 'pg_restore -U postgres --clean -d app'")
+            .hint("add --restore-command; docs/backups.md has one for PostgreSQL that also removes newer tables")
     })
 }
 

@@ -129,7 +129,7 @@ fn a_restore_takes_the_data_that_was_named() {
         ("db --backup aa", "several backups"),
         ("db --backup ff", "no backup `ff`"),
         ("db --at 9h", "no backup so old"),
-        ("db --backup dd", "--restore-command"),
+        ("db --backup dd", "--restore-command; docs/backups.md"),
         ("db --restore-command psql", "consists of files"),
         ("db --snapshot 4", "no snapshot 4"),
         ("db/1~8", "nothing is set aside"),
