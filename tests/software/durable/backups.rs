@@ -86,6 +86,16 @@ fn a_dump_in_s3_brings_postgres_back() {
     backup.assert_is_in(&site, &db);
     let newer = db.ask("SELECT count(*) FROM pg_tables WHERE tablename = 'newer'");
     assert_eq!(newer.expect("answered"), ["0"]);
+
+    // This restore never ends, so clients are kept away until it is cancelled.
+    site.run_with("volume restore db --yes --detach --restore-command", &["tail -f /dev/null"]);
+    site.wait("the port leads nowhere", || match db.ask("SELECT 1") {
+        Ok(_) => Err("it answers".to_owned()),
+        Err(_) => Ok(()),
+    });
+    assert!(site.run("service ps db").contains("not ready"));
+    site.run("volume restore db --cancel");
+    backup.assert_is_in(&site, &db);
     site.amcheck("db");
 }
 
