@@ -39,12 +39,10 @@ fn objection(at: &PartAt, part: &Part, restore: &Restore) -> Option<String> {
     if restore.is_needed {
         // A reset would also delete what was set aside.
         let remedy = match part.asides.last() {
-            Some(aside) => {
-                format!(
-                    "`clusterctl volume restore {at}~{}` brings back what it held",
-                    aside.number
-                )
-            }
+            Some(aside) => format!(
+                "`clusterctl volume restore {at}~{}` brings back what was set aside last",
+                aside.number
+            ),
             None => format!(
                 "restore another backup, or stop its tasks and run `clusterctl volume reset {at}`"
             ),
