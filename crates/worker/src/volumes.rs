@@ -12,6 +12,7 @@ mod elsewhere;
 pub mod enclosed;
 pub mod file_systems;
 mod frames;
+mod freezing;
 mod holding;
 pub mod holds;
 pub mod laid;

@@ -57,8 +57,6 @@ pub(super) struct Shipper {
     /// The copies that received a [`final_round`]. None until those rounds are over.
     final_tickets: Mutex<Option<BTreeSet<u64>>>,
     bases: Bases,
-    /// Held while containers are frozen. A shim tracks one freeze, but a second copy and its replacement share a task.
-    freezing: tokio::sync::Mutex<()>,
     places: Semaphore,
     places_for_whole: Semaphore,
 }
@@ -110,7 +108,6 @@ impl Shipper {
             shipments: Mutex::default(),
             final_tickets: Mutex::default(),
             bases: Bases::default(),
-            freezing: tokio::sync::Mutex::default(),
             places: Semaphore::new(ROUNDS_MAX),
             places_for_whole: Semaphore::new(ROUNDS_MAX - 1),
         }

@@ -55,6 +55,8 @@ pub struct Volumes {
     pub findings: Findings,
     pub leases: Leases,
     pub(super) snapshots: Snapshots,
+    /// Held while containers are frozen. A shim tracks one freeze, but second copies and backups share a task.
+    pub(super) freezing: tokio::sync::Mutex<()>,
 }
 
 impl Volumes {
@@ -69,6 +71,7 @@ impl Volumes {
             claims: Claims::default(),
             snapshots: Snapshots::default(),
             findings: Findings::default(),
+            freezing: tokio::sync::Mutex::default(),
         }
     }
 

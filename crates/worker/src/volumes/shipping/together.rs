@@ -4,22 +4,12 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cluster_daemon::lock;
-use cluster_model::TaskId;
-use cluster_runtime::{Error, State};
-use futures::future::join_all;
 
 use super::{Shipment, Shipper};
-use crate::node::container_id;
-use crate::volumes::rounds::blocking;
+use crate::volumes::freezing;
 use crate::volumes::subvolumes::{Shelf, Subvolumes};
-
-/// How long containers stand still at most, try by try. On a disk that never makes its snapshots in the short time, a
-/// longer pause is better than a copy that is never current.
-const FREEZES: [Duration; 4] = [SHORT, SHORT, SHORT, Duration::from_secs(1)];
-const SHORT: Duration = Duration::from_millis(100);
 
 impl Shipper {
     /// Those that go in one round with this one, by ticket, and whether that is all who should. A copy is first filled
@@ -64,64 +54,6 @@ impl Shipper {
 
     pub(super) async fn snapshot(&self, copies: &[Subvolumes], round: u64) -> io::Result<()> {
         let make = move |copy: &Subvolumes| copy.snapshot(Shelf::Shipped, round).map(drop);
-        if copies.len() == 1 {
-            return each(copies, make).await;
-        }
-        let runtime = &self.volumes.node.parts.runtime;
-        for at_most in FREEZES {
-            // What is on the disk already, a snapshot need not write while tasks wait.
-            let file_systems = self.volumes.node.parts.file_systems.clone();
-            each(copies, move |copy| file_systems.sync(copy.copy())).await?;
-            let _freezing = self.freezing.lock().await;
-            let tasks = self.tasks_with(copies);
-            let freeze = async |task: &TaskId| runtime.freeze(&container_id(*task), at_most).await;
-            let frozen = join_all(tasks.iter().map(freeze)).await;
-            let made = each(copies, make).await;
-            let mut still = BTreeSet::new();
-            let mut fits = true;
-            for (task, frozen) in tasks.into_iter().zip(frozen) {
-                match frozen {
-                    Ok(()) => {
-                        fits &= runtime.thaw(&container_id(task)).await.unwrap_or(false);
-                        still.insert(task);
-                    }
-                    Err(Error::WrongState { .. } | Error::NotFound { .. }) => {}
-                    Err(error) => {
-                        tracing::debug!(%error, task_id = %task, "a container was not frozen");
-                        fits = false;
-                    }
-                }
-            }
-            made?;
-            // One may have started meanwhile.
-            for task in self.tasks_with(copies).into_iter().filter(|task| !still.contains(task)) {
-                let seen = runtime.inspect(&container_id(task)).await;
-                fits &= seen.is_ok_and(|seen| seen.is_none_or(|it| it.state != State::Running));
-            }
-            if fits {
-                return Ok(());
-            }
-            each(copies, move |copy| copy.delete(Shelf::Shipped, round)).await?;
-        }
-        Err(io::Error::other("its task did not stand still for the snapshots of all its volumes"))
+        freezing::snapshot(&self.volumes, copies, Shelf::Shipped, round, make).await
     }
-
-    fn tasks_with(&self, copies: &[Subvolumes]) -> Vec<TaskId> {
-        let mut containers = self.volumes.holds.containers();
-        containers
-            .retain(|(_, has)| copies.iter().any(|copy| has.iter().any(|it| it == copy.copy())));
-        containers.into_iter().map(|(task, _)| task).collect()
-    }
-}
-
-/// All at once, and each to its end.
-async fn each(
-    copies: &[Subvolumes],
-    work: impl Fn(&Subvolumes) -> io::Result<()> + Clone + Send + 'static,
-) -> io::Result<()> {
-    let all = copies.iter().cloned().map(|copy| {
-        let work = work.clone();
-        blocking(move || work(&copy))
-    });
-    join_all(all).await.into_iter().collect()
 }
