@@ -3,6 +3,7 @@
 //!
 //! A lab's nodes share a kernel, so a node that loses power loses its processes and mounts, but no written page.
 
+mod backup_sets;
 mod backups;
 mod bucket;
 mod changes;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use cluster_daemon::Background;
 use cluster_daemon::metrics::Registry;
 use cluster_identity::TlsIdentity;
+use cluster_model::volume::change::DataChange;
 use cluster_model::{Command, NodeId, Reply};
 use cluster_pb::peer::v1::ManagerWellbeing;
 use cluster_raft::{RaftNode, View};
@@ -50,7 +51,18 @@ impl Context {
         carried_or_bare(&self.user, self.clock.now_ms(), command, propose).await
     }
 
-    /// The same, for what a user asked for.
+    /// Proposes a change for the data of volumes, or its substitute if a manager is too old for it.
+    pub async fn change_data(&self, change: DataChange) -> Result<(), Failure> {
+        let (substitute, at_ms) = (change.for_older_managers(), self.clock.now_ms());
+        let proposed = self.propose(Command::ChangeData { change, at_ms }).await;
+        let is_too_new = proposed.as_ref().is_err_and(|it| it.code == Code::NotUnderstood);
+        match substitute.filter(|_| is_too_new) {
+            Some(change) => self.propose(Command::ChangeData { change, at_ms }).await.map(drop),
+            None => proposed.map(drop),
+        }
+    }
+
+    /// The same context, for what a user asked for.
     pub fn by(&self, user: &str) -> Self {
         Self { user: user.into(), ..self.clone() }
     }

@@ -11,7 +11,7 @@ use crate::spec::{ContainerOptions, TaskSpec};
 /// What workers of this release understand. A release whose specs can say something new raises it, and
 /// tells in [`TaskSpec::needs`] which specs do. 0: 0.1.0; 1: options of containers; 2: no network
 /// or the node's, ports of UDP, secrets and configs; 3: parts of volumes; 4: routes; 5: btrfs, second copies and backups;
-/// 6: monitoring; 7: Docker sockets; 8: replacements of second copies.
+/// 6: monitoring; 7: Docker sockets; 8: replacements of second copies, and backup sets.
 pub const UNDERSTANDS: u32 = KNOWS_REPLACEMENTS;
 
 /// From this one on workers say whether they have a router, and how they encrypt.
@@ -31,6 +31,8 @@ pub const KNOWS_DOCKER: u32 = 7;
 pub const KNOWS_REPLACEMENTS: u32 = 8;
 /// From this one on workers delete set-aside data from an image when a user removes it.
 pub const REMOVES_ASIDES: u32 = 8;
+/// From this one on workers back up several volumes at one moment, and open a repository before tasks are stopped.
+pub const KNOWS_BACKUP_SETS: u32 = 8;
 
 const LABEL: &str = "cluster.understands";
 /// Where the worker has a router for its tasks: the largest packet that its machine sends to others.

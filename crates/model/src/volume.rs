@@ -245,6 +245,12 @@ impl Part {
         }
     }
 
+    /// Whether a backup or restore under way has fields that 0.3.0 cannot read.
+    pub(crate) fn uses_backup_sets(&self) -> bool {
+        self.backups.run.iter().any(|run| !run.set.is_empty() || run.awaits_repository)
+            || self.restore.iter().any(|restore| !restore.set.parts.is_empty())
+    }
+
     /// No task may begin with it at present.
     pub fn is_closed(&self) -> bool {
         self.epoch == 0
@@ -252,7 +258,7 @@ impl Part {
             || self.transfer.as_ref().is_some_and(|transfer| transfer.closed)
             // A dump is read by a task, once the copy that gets it is the part.
             || self.restore.as_ref().is_some_and(|it| !it.is_dump() || it.epoch != self.epoch)
-            || self.backups.run.as_ref().is_some_and(|run| run.stops)
+            || self.backups.run.as_ref().is_some_and(|run| run.closes_part())
             || self.takeover().is_some_and(|takeover| takeover.cause == copies::Cause::Failed)
     }
 }

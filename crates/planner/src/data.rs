@@ -2,6 +2,7 @@
 //!
 //! The leader asks once a second. Each change is a command of its own, which `apply` checks again.
 
+pub mod backup_sets;
 pub mod backups;
 mod copies;
 pub mod group;
@@ -68,7 +69,7 @@ pub fn plan(state: &State, now: Now, mint: &mut dyn FnMut() -> u64) -> Vec<DataC
         for at in &group.parts {
             restores::plan(&mut plan, group, at);
             convert(&mut plan, at);
-            backups::plan(&mut plan, at);
+            backups::plan(&mut plan, group, at);
         }
         copies::plan(&mut plan, group);
     }

@@ -20,7 +20,7 @@ mod version;
 
 pub use error::Error;
 pub use repository::{Keep, Repository};
-pub use snapshot::{Label, Snapshot};
+pub use snapshot::{Label, Set, Snapshot};
 pub use target::{Invalid, Target};
 pub use version::{MIN_VERSION, check_version};
 

@@ -9,6 +9,7 @@ pub(crate) const ROUTINE: &str = "routine";
 const SET_ASIDE: &str = "set-aside";
 const METHOD: &str = "method=";
 const BYTES: &str = "bytes=";
+const MEMBER: &str = "set-member=";
 /// As restic shows ids.
 const ID_DIGITS: usize = 8;
 
@@ -22,6 +23,15 @@ pub struct Label<'a> {
     pub is_set_aside: bool,
 }
 
+/// Snapshots of one moment in several repositories. All get the same time, which identifies them, and which makes equal
+/// rules of [`crate::Keep`] keep the same sets in each repository.
+#[derive(Clone, Debug)]
+pub struct Set {
+    pub at_ms: u64,
+    /// Names for the repositories, without commas.
+    pub members: Vec<String>,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     pub id: String,
@@ -32,6 +42,8 @@ pub struct Snapshot {
     /// 0: unknown.
     pub bytes: u64,
     pub is_set_aside: bool,
+    /// The members of its [`Set`], sorted. It is empty if the snapshot was made alone.
+    pub set: Vec<String>,
     /// Its id before its tags were changed.
     pub(crate) original: String,
 }
@@ -42,6 +54,19 @@ impl Label<'_> {
         let mut tags = vec![kind.to_owned(), format!("{METHOD}{}", self.method)];
         tags.extend(bytes.map(size_tag));
         vec![format!("--host={}", self.host), format!("--tag={}", tags.join(","))]
+    }
+}
+
+impl Set {
+    pub(crate) fn args(&self) -> Vec<String> {
+        let time = i64::try_from(self.at_ms)
+            .ok()
+            .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+        // restic runs in UTC.
+        let seconds = time.unwrap_or(jiff::Timestamp::UNIX_EPOCH).strftime("%Y-%m-%d %H:%M:%S");
+        let mut args = vec![format!("--time={seconds}.{:03}", self.at_ms % 1000)];
+        args.extend(self.members.iter().map(|member| format!("--tag={MEMBER}{member}")));
+        args
     }
 }
 
@@ -71,6 +96,9 @@ pub(crate) fn parse(output: &str) -> Result<Vec<Snapshot>, Error> {
         let time: jiff::Timestamp = listed.time.parse().map_err(|_| unknown(listed.time))?;
         let tags = listed.tags.unwrap_or_default();
         let tag = |name| tags.iter().find_map(|tag| tag.strip_prefix(name));
+        let members = tags.iter().filter_map(|tag| tag.strip_prefix(MEMBER));
+        let mut set: Vec<String> = members.map(str::to_owned).collect();
+        set.sort();
         snapshots.push(Snapshot {
             id: short(&listed.id),
             at_ms: time.as_millisecond().try_into().unwrap_or_default(),
@@ -78,6 +106,7 @@ pub(crate) fn parse(output: &str) -> Result<Vec<Snapshot>, Error> {
             method: tag(METHOD).unwrap_or_default().to_owned(),
             bytes: tag(BYTES).and_then(|bytes| bytes.parse().ok()).unwrap_or_default(),
             is_set_aside: tag(SET_ASIDE).is_some(),
+            set,
             original: short(&listed.original.unwrap_or_default()),
         });
     }

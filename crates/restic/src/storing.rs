@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::program::{Call, output};
 use crate::progress::Waiting;
 use crate::repository::Repository;
-use crate::snapshot::{Label, saved, size_tag};
+use crate::snapshot::{Label, Set, saved, size_tag};
 
 /// restic's exit code for a snapshot that lacks files.
 const INCOMPLETE: i32 = 3;
@@ -24,8 +24,23 @@ impl Repository {
         folder: &Path,
         bytes: u64,
     ) -> Result<String, Error> {
-        let label = label.args(Some(bytes));
-        let call = Call { folder: Some(folder), ..Call::of(&["backup", FOLDER]).and(&label) };
+        Box::pin(self.back_up_folder(label.args(Some(bytes)), folder)).await
+    }
+
+    /// As [`Self::store_folder`], for a member of a set.
+    pub async fn store_member(
+        &self,
+        label: Label<'_>,
+        set: &Set,
+        folder: &Path,
+        bytes: u64,
+    ) -> Result<String, Error> {
+        let args = [label.args(Some(bytes)), set.args()].concat();
+        Box::pin(self.back_up_folder(args, folder)).await
+    }
+
+    async fn back_up_folder(&self, args: Vec<String>, folder: &Path) -> Result<String, Error> {
+        let call = Call { folder: Some(folder), ..Call::of(&["backup", FOLDER]).and(&args) };
         let attempt = || async {
             let (ended, output) = self.attempt(&call).await?;
             match saved(&output) {

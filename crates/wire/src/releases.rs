@@ -8,10 +8,12 @@ use crate::contacts;
 /// What managers of this release understand. A release whose requests can say something new raises it, and says in
 /// `client/src/client/older.rs` which do. Up to 3 it is what workers understand of specs; 4: a new service that replaces
 /// one; 5: dependencies and roles of machines; 6: routes; 7: protection of volumes, live imports;
-/// 8: monitoring; 9: Docker's API; 10: changing the lease.
+/// 8: monitoring; 9: Docker's API; 10: changing the lease, and backup sets.
 pub const UNDERSTANDS: u32 = CHANGES_LEASE;
 /// From this one on managers change the lease of a running cluster.
 pub const CHANGES_LEASE: u32 = 10;
+/// From this one on managers restore the volumes of a backup set together.
+pub const RESTORES_SETS: u32 = 10;
 /// From this one on managers send what Docker's API needs, and know Docker sockets.
 pub const SERVES_DOCKER: u32 = 9;
 /// From this one on managers know events, alerts, metrics, searches in logs and log targets.

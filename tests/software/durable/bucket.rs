@@ -8,6 +8,7 @@ use cluster_lab::{Lab, LabOptions, Machine};
 use cluster_tests::data::{Database, Kind, S3};
 use cluster_tests::{Cluster, Ran, install};
 
+use super::backup_sets::{assert_pair_agrees, back_up_pair};
 use super::backups::{Backup, DUMP};
 use super::site::{Site, s3, words};
 use crate::machine::{DISK, archive};
@@ -39,6 +40,7 @@ fn first_life(s3: &mut S3) -> (Kept, [Backup; 4]) {
     fs::write(&file, "kept").expect("a file");
     site.run(&format!("secret create motto {}", file.display()));
     site.run("service create --name front --replicas 2 --secret motto sqlite:3");
+    back_up_pair(&site);
     let writers = DATABASES
         .map(|(kind, name, port, volume, _)| site.write(&site.database(kind, name, port, volume)));
     site.run_with("volume update db --yes", &DUMP);
@@ -134,6 +136,7 @@ fn empty_machines_become_the_cluster_that_is_in_a_bucket() {
         backup.assert_is_in(&site, &database);
         site.has_every_row(&site.write(&database));
     }
+    assert_pair_agrees(&site);
     site.amcheck("db");
     site.protected("maria");
     site.cluster.wait_running("front", 2, crate::machine::PATIENCE);

@@ -18,7 +18,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 /// From a home's last word until its second copy may take over.
 const LEASE_OVER: Duration = Duration::from_secs(30);
 /// Appends to one volume, then to the other. A start notes what it found in both.
-const PAIR: &str = "touch /a/n /b/n; echo $(wc -l </a/n) $(wc -l </b/n) >/found; cp /a/n /b/n; \
+pub const PAIR: &str = "touch /a/n /b/n; echo $(wc -l </a/n) $(wc -l </b/n) >/found; cp /a/n /b/n; \
                     mkfifo /idle; exec 3<>/idle; while :; do echo >>/a/n; echo >>/b/n; read -t 0.002 -u 3; done";
 
 /// More than three leases, unless a long run is asked for.

@@ -99,7 +99,7 @@ calls! {
     Write finish_volume: FinishVolumeRequest -> pb::FinishVolumeResponse;
     Write back_up_volume: BackUpVolumeRequest -> pb::BackUpVolumeResponse;
     Read list_backups: ListBackupsRequest -> pb::ListBackupsResponse;
-    Write restore_volume: RestoreVolumeRequest -> pb::RestoreVolumeResponse;
+    Write restore_volume: RestoreVolumeRequest -> pb::RestoreVolumeResponse, unless older: older::in_restore_volume;
     Write cancel_restore: CancelRestoreRequest -> pb::CancelRestoreResponse;
     Write remove_set_aside: RemoveSetAsideRequest -> pb::RemoveSetAsideResponse;
     Write take_over_volume: TakeOverVolumeRequest -> pb::TakeOverVolumeResponse;

@@ -8,7 +8,7 @@ use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as types;
 use cluster_wire::releases::{
     CHANGES_LEASE, KNOWS_ROUTES, MONITORS, PROTECTS_VOLUMES, QUEUES_CHANGES, REPLACES_SERVICES,
-    SERVES_DOCKER, UNDERSTANDS,
+    RESTORES_SETS, SERVES_DOCKER, UNDERSTANDS,
 };
 use cluster_wire::{Code, Failure};
 
@@ -70,6 +70,11 @@ pub fn in_create_volume(request: &pb::CreateVolumeRequest) -> Newer {
     let pb::CreateVolumeRequest { name: _, spec, from_node: _, from_path: _, live } = request;
     let live = live.then(|| (PROTECTS_VOLUMES, "live".to_owned()));
     Newer(protected("spec", spec.as_ref()).into_iter().chain(live).collect())
+}
+
+pub fn in_restore_volume(request: &pb::RestoreVolumeRequest) -> Newer {
+    let partners = request.partners.first().map(|_| (RESTORES_SETS, "partners".to_owned()));
+    Newer(partners.into_iter().collect())
 }
 
 pub fn in_update_volume(request: &pb::UpdateVolumeRequest) -> Newer {
@@ -249,6 +254,15 @@ mod tests {
         let refused = in_update_cluster(&update).check(SERVES_DOCKER).unwrap_err();
         assert_eq!(refused.code, Code::OlderManager);
         in_update_cluster(&update).check(CHANGES_LEASE).unwrap();
+    }
+
+    #[test]
+    fn a_set_is_not_sent_to_managers_that_would_restore_one_member() {
+        let mut restore = pb::RestoreVolumeRequest::default();
+        in_restore_volume(&restore).check(PROTECTS_VOLUMES).unwrap();
+        restore.partners.push(pb::SetMember::default());
+        in_restore_volume(&restore).check(SERVES_DOCKER).unwrap_err();
+        in_restore_volume(&restore).check(RESTORES_SETS).unwrap();
     }
 
     #[test]

@@ -55,8 +55,7 @@ async fn protect(context: &Context, state: &State, leads_since: Instant) {
     let now = Now { ms: clock.now_ms(), date_ms, leads_since_ms, set: clock.set };
     for change in cluster_planner::data::plan(state, now, &mut mint) {
         tracing::debug!(?change, "data of a volume is looked after");
-        let at_ms = context.clock.now_ms();
-        if let Err(failure) = context.propose(Command::ChangeData { change, at_ms }).await {
+        if let Err(failure) = Box::pin(context.change_data(change)).await {
             tracing::debug!(reason = %failure, "a change for the data of a volume came too late");
         }
     }

@@ -8,6 +8,7 @@ mod files;
 mod harness;
 
 mod api;
+mod backup_sets;
 mod backups;
 mod certificates;
 mod images;

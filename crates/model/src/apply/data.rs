@@ -1,6 +1,7 @@
 //! What protects the data of volumes: settings, imports, and the way to each part's own changes.
 
 mod asides;
+mod backup_sets;
 mod backups;
 mod cancelling;
 mod copies;
@@ -85,6 +86,10 @@ impl Step<'_> {
                     self.cancel_restore(at, *ticket, at_ms)?;
                 }
             }
+            DataChange::BeginBackups { runs } => self.begin_backups(runs)?,
+            DataChange::RestoreSet { parts, home_is_off, ticket } => {
+                self.begin_set_restore(parts, *home_is_off, *ticket, at_ms)?;
+            }
         }
         Ok(Reply::Done)
     }
@@ -127,6 +132,7 @@ impl Step<'_> {
             }
             PartChange::RemoveAside { number } => self.remove_aside(at, *number, at_ms)?,
             PartChange::BeginRun { run, after } => self.begin_run(at, run, *after)?,
+            PartChange::RepositoryOpened { ticket } => self.repository_opened(at, *ticket)?,
             PartChange::Restore { from, node, home_is_off, ticket } => {
                 self.begin_restore(at, from, (*node, *home_is_off), *ticket, at_ms)?;
             }
@@ -135,7 +141,7 @@ impl Step<'_> {
             }
             PartChange::Finished { ticket, error, backup } => {
                 match part.restore.as_ref().is_some_and(|restore| restore.ticket == *ticket) {
-                    true => self.finish_restore(at, error.clone(), at_ms),
+                    true => self.finish_or_stage_restore(at, error.clone(), at_ms),
                     false => self.finish_run(at, *ticket, error.clone(), backup.as_ref(), at_ms)?,
                 }
             }

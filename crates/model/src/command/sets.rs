@@ -99,6 +99,13 @@ impl Command {
                 change: DataChange::Part { change: PartChange::RemoveAside { .. }, .. },
                 ..
             } => OF_0_4,
+            Command::ChangeData {
+                change:
+                    DataChange::BeginBackups { .. }
+                    | DataChange::RestoreSet { .. }
+                    | DataChange::Part { change: PartChange::RepositoryOpened { .. }, .. },
+                ..
+            } => OF_0_4,
             Command::ChangeData { .. } => OF_PROTECTION,
             Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
             Command::By { command, .. } => command.set().max(OF_MONITORING),

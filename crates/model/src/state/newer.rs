@@ -39,7 +39,7 @@ const SEVENTH_FORMAT: u8 = 7;
 const EIGHTH_FORMAT: u8 = 8;
 /// What 0.3.0 reads: has events.
 const NINTH_FORMAT: u8 = 9;
-/// Newest format of states, of 0.4.0: has a second copy that is being replaced, or a rotated CA for routes.
+/// Newest format of states, of 0.4.0. `docs/compatibility.md` lists the features that need it.
 pub const FORMAT: u8 = 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,9 +133,10 @@ impl State {
             return FORMAT;
         }
         let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
-        if parts.any(|part| part.replacement.is_some() || !part.removed_asides.is_empty())
-            || self.certificates().has_rotated_ca()
-        {
+        let needs_newest = |part: &crate::volume::Part| {
+            part.replacement.is_some() || !part.removed_asides.is_empty() || part.uses_backup_sets()
+        };
+        if parts.any(needs_newest) || self.certificates().has_rotated_ca() {
             FORMAT
         } else if self.monitoring.is_some() {
             NINTH_FORMAT

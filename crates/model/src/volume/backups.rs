@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::change::PartAt;
 use super::{Outcome, unset};
 use crate::id::{NodeId, TaskId};
 
@@ -53,6 +54,12 @@ pub struct Run {
     /// The part is closed meanwhile.
     #[serde(default, skip_serializing_if = "unset")]
     pub stops: bool,
+    /// All members of its backup set, this part included. It is empty if the part is backed up alone.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub set: Vec<PartAt>,
+    /// Tasks will be stopped for this backup or its set, but not before the node has opened the repositories.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub awaits_repository: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +105,19 @@ pub struct Keep {
     pub weekly: u32,
     pub monthly: u32,
     pub yearly: u32,
+}
+
+impl Run {
+    /// The ticket under which the node opens the repository. It differs from that of the backup, so that a repeated
+    /// report of the first step cannot end the second.
+    pub fn opening_ticket(&self) -> u64 {
+        !self.ticket
+    }
+
+    /// Whether no task may have the part at present.
+    pub fn closes_part(&self) -> bool {
+        self.stops && !self.awaits_repository
+    }
 }
 
 impl Backups {

@@ -48,6 +48,12 @@ pub enum DataChange {
     LoseMachines,
     /// Cancels the restores that have these tickets, all or none.
     CancelRestores { restores: Vec<(PartAt, u64)> },
+    /// As [`PartChange::BeginRun`] for each member of a backup set, all or none. A set may have one member. Tasks are
+    /// stopped only after [`PartChange::RepositoryOpened`].
+    BeginBackups { runs: Vec<(PartAt, Run, Option<u64>)> },
+    /// As [`PartChange::Restore`] for each member of a backup set, with consecutive tickets. Parts that have data get
+    /// their restored copies in one step, or keep their data if one of them fails.
+    RestoreSet { parts: Vec<(PartAt, Earlier, Option<NodeId>)>, home_is_off: bool, ticket: u64 },
 }
 
 /// A part as its proposer saw it.
@@ -131,6 +137,10 @@ pub enum PartChange {
         node: Option<NodeId>,
         ticket: u64,
     },
+    /// The node of the run with this ticket has opened the repositories of its set, so tasks are stopped now.
+    RepositoryOpened {
+        ticket: u64,
+    },
 }
 
 /// Earlier data of a part, as users name it.
@@ -149,6 +159,14 @@ pub enum Earlier {
 impl DataChange {
     pub fn of_part(volume: &str, part: PartName, epoch: u64, change: PartChange) -> Self {
         DataChange::Part { at: PartAt { volume: volume.to_owned(), part, epoch }, change }
+    }
+
+    /// What to propose instead while a manager of 0.3.0 does not understand this change. Backups must go on during an
+    /// upgrade, so the first member of a set is then backed up alone, and the others when they are due.
+    pub fn for_older_managers(&self) -> Option<Self> {
+        let DataChange::BeginBackups { runs } = self else { return None };
+        let (at, run, after) = runs.first()?.clone();
+        Some(DataChange::Part { at, change: PartChange::BeginRun { run, after } })
     }
 }
 

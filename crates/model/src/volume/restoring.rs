@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::change::PartAt;
 use super::protection::Form;
 use super::{PartCopy, PartName, unset};
 use crate::id::{NodeId, ServiceId};
@@ -64,6 +65,19 @@ pub struct Restore {
     /// The part has no other data, so a try that fails is repeated.
     #[serde(default, skip_serializing_if = "unset")]
     pub is_needed: bool,
+    /// Empty unless it restores a member of a backup set.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub set: RestoreSet,
+}
+
+/// Parts whose restored copies replace their data in one step, or not at all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreSet {
+    /// All members, this part included.
+    pub parts: Vec<PartAt>,
+    /// The copy of this part is complete, and waits for the others.
+    pub is_staged: bool,
 }
 
 /// Where restored data comes from.

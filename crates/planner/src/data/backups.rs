@@ -6,14 +6,15 @@ use cluster_model::volume::copies::CopyState;
 use cluster_model::volume::{Outcome, Part, PartName, Volume};
 use cluster_model::{NodeId, State, Task};
 
-use super::{Plan, able_node, find, is_able};
+use super::group::Group;
+use super::{Plan, able_node, backup_sets, find, is_able};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const CHECK_EVERY_MS: u64 = 7 * DAY_MS;
 /// After a backup that failed, unless the next is due earlier.
 const AGAIN_MS: u64 = 5 * 60 * 1000;
 
-pub(super) fn plan(plan: &mut Plan<'_>, at: &PartAt) {
+pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, at: &PartAt) {
     let state = plan.state.clone();
     let Some((volume, part)) = find(&state, at) else { return };
     if let Some(run) = &part.backups.run {
@@ -25,22 +26,20 @@ pub(super) fn plan(plan: &mut Plan<'_>, at: &PartAt) {
     }
     let Some(work) = due(plan, volume, part) else { return };
     let Ok(mut run) = run_for(&state, at, work, 0, plan.now.ms) else { return };
-    // The second copy spares the home's disk. Who asks for a backup wants the last writes too, and gets the home.
+    let Ok(partners) = backup_sets::partners(&state, group, at, work) else { return };
+    // The second copy spares the home's disk. Who asks for a backup wants the last writes too, and gets the home. So
+    // does a set, because its members need not all have second copies of the same moment.
     let second = part.second.as_ref().filter(|second| second.state == CopyState::Current);
     if let Some(node) = second.and_then(|second| able_node(&state, second.node))
         && run.task.is_none()
+        && partners.is_empty()
     {
         run.node = node.id;
     }
     if plan.busy.insert(run.node) {
         run.ticket = (plan.mint)();
-        plan.change(at, begin(part, run));
+        plan.add(backup_sets::begin(&state, at, run, &partners));
     }
-}
-
-/// The change that begins a run.
-pub fn begin(part: &Part, run: Run) -> PartChange {
-    PartChange::BeginRun { run, after: part.backups.backed_up.as_ref().map(|last| last.ticket) }
 }
 
 fn due(plan: &Plan<'_>, volume: &Volume, part: &Part) -> Option<Work> {
@@ -80,7 +79,16 @@ pub fn run_for(
     now_ms: u64,
 ) -> Result<Run, String> {
     let (volume, part) = find(state, at).ok_or("has changed meanwhile; try again")?;
-    let run = |node| Run { ticket, work, node, begun_at_ms: now_ms, task: None, stops: false };
+    let run = |node| Run {
+        ticket,
+        work,
+        node,
+        begun_at_ms: now_ms,
+        task: None,
+        stops: false,
+        set: Vec::new(),
+        awaits_repository: false,
+    };
     if matches!(at.part, PartName::Node(_)) {
         return Err("belongs to its node, and is not backed up".to_owned());
     }
@@ -94,13 +102,17 @@ pub fn run_for(
     if able_node(state, part.home).is_none() {
         return Err("is on a node that is down, or whose worker needs an upgrade".to_owned());
     }
-    let protection = &volume.spec.protection;
-    if protection.backup_command.is_empty() {
-        return Ok(Run { stops: protection.backup_stop && !part.is_btrfs(), ..run(part.home) });
+    if volume.spec.protection.backup_command.is_empty() {
+        return Ok(Run { stops: stops_tasks(volume, part), ..run(part.home) });
     }
     let task = serving_task(state, volume, part);
     let task = task.ok_or("has no running task that could run its backup command")?;
     Ok(Run { task: Some(task.id), ..run(part.home) })
+}
+
+/// A snapshot makes `--backup-stop` unnecessary.
+pub(super) fn stops_tasks(volume: &Volume, part: &Part) -> bool {
+    volume.spec.protection.backup_stop && !part.is_btrfs()
 }
 
 /// Nodes that could read a part's repository. Its home comes first: a path may be there alone.

@@ -8,7 +8,7 @@ use cluster_model::volume::restoring::{ASIDE_MS, Origin};
 use cluster_model::{Node, NodeId, State};
 
 use super::group::Group;
-use super::{Plan, able_node, find, is_able, supports_btrfs};
+use super::{Plan, able_node, backup_sets, find, is_able, supports_btrfs};
 
 /// After a try that failed. A database that has only just started refuses its dump, so this is short.
 const AGAIN_MS: u64 = 10_000;
@@ -24,6 +24,11 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, at: &PartAt) {
         }
         return;
     };
+    if let Some(why) = backup_sets::failed_member(&state, restore) {
+        let (ticket, error) = (restore.ticket, Some(why));
+        plan.change(at, PartChange::Finished { ticket, error, backup: None });
+        return;
+    }
     let in_place = part.is_restored_in_place();
     match restore.node {
         // What changes the part itself may have been done, and only its home knows.

@@ -5,6 +5,7 @@ mod backups;
 mod btrfs;
 mod cancelling;
 mod copies;
+mod grouped_backups;
 mod interrupted;
 mod random;
 mod restores;

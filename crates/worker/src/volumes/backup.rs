@@ -9,6 +9,7 @@ mod command;
 mod journal;
 mod making;
 mod restoring;
+mod sets;
 mod source;
 mod tidying;
 
@@ -45,6 +46,8 @@ const TIDYING: Duration = Duration::from_secs(600);
 struct Job {
     volumes: Arc<Volumes>,
     ticket: u64,
+    /// The tickets of the other members of a backup set. The work ends if any of them is called off.
+    partners: Vec<u64>,
 }
 
 enum Order {
@@ -58,44 +61,65 @@ pub async fn run(volumes: Arc<Volumes>) {
     wanted.mark_changed();
     let (routine, urgent) = (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(URGENT_MAX)));
     let mut running = JoinSet::new();
-    let mut tickets = BTreeMap::new();
+    let mut tickets: BTreeMap<tokio::task::Id, Vec<u64>> = BTreeMap::new();
     let mut tidying = tokio::time::interval(TIDYING);
     loop {
         tokio::select! {
             biased;
             _ = tidying.tick() => {
-                let (volumes, busy) = (volumes.clone(), tickets.values().copied().collect::<Vec<_>>());
+                let (volumes, busy) = (volumes.clone(), tickets.values().flatten().copied().collect::<Vec<_>>());
                 if let Err(error) = blocking(move || tidying::tidy(&volumes, &busy)).await {
                     tracing::warn!(error, "what a backup left behind stays for now");
                 }
             }
             Some(ended) = running.join_next_with_id(), if !running.is_empty() => {
                 let task = ended.as_ref().map_or_else(|error| error.id(), |(task, _)| *task);
-                let Some(ticket) = tickets.remove(&task) else { continue };
-                let failed = |error| Some(pb::FinishedWork { ticket, error, backup: None });
-                let finished = ended.map_or_else(|error| failed(chain(&error)), |(_, finished)| finished);
-                if let Some(finished) = finished {
+                let Some(own) = tickets.remove(&task) else { continue };
+                for finished in ended.map_or_else(|error| end_all(&own, &chain(&error)), |(_, finished)| finished) {
                     volumes.finish(finished);
                 }
             }
             _ = wanted.changed() => {}
         }
-        let orders = orders(&wanted.borrow_and_update());
+        let (orders, sets) = {
+            let work = wanted.borrow_and_update();
+            (orders(&work), sets::orders(&work))
+        };
         for (ticket, order) in orders {
-            if tickets.values().any(|busy| *busy == ticket) || volumes.is_finished(ticket) {
+            if tickets.values().any(|busy| busy.contains(&ticket)) || volumes.is_finished(ticket) {
                 continue;
             }
             let is_routine = matches!(&order, Order::BackUp(item) if !item.stopped);
             let turns = if is_routine { routine.clone() } else { urgent.clone() };
-            let job = Job { volumes: volumes.clone(), ticket };
-            let work = async move { Box::pin(job.carry_out(order, &turns)).await };
-            tickets.insert(running.spawn(work).id(), ticket);
+            let job = Job { volumes: volumes.clone(), ticket, partners: Vec::new() };
+            let work = async move { Vec::from_iter(Box::pin(job.carry_out(order, &turns)).await) };
+            tickets.insert(running.spawn(work).id(), vec![ticket]);
+        }
+        for items in sets {
+            let own: Vec<u64> = items.iter().map(|item| item.ticket).collect();
+            let Some((&ticket, partners)) = own.split_first() else { continue };
+            let is_running = tickets.values().flatten().any(|busy| own.contains(busy));
+            if is_running || own.iter().all(|ticket| volumes.is_finished(*ticket)) {
+                continue;
+            }
+            let is_routine = items.iter().all(|item| !item.stopped);
+            let turns = if is_routine { routine.clone() } else { urgent.clone() };
+            let job = Job { volumes: volumes.clone(), ticket, partners: partners.to_vec() };
+            let work = async move { Box::pin(job.carry_out_set(&items, &turns)).await };
+            tickets.insert(running.spawn(work).id(), own);
         }
     }
 }
 
+/// Reports the same end for each ticket, without a backup. An empty error means success.
+fn end_all(tickets: &[u64], error: &str) -> Vec<pb::FinishedWork> {
+    let end = |&ticket: &u64| pb::FinishedWork { ticket, error: error.to_owned(), backup: None };
+    tickets.iter().map(end).collect()
+}
+
 fn orders(work: &pb::VolumeWork) -> Vec<(u64, Order)> {
-    let backups = work.back_up.iter().map(|item| (item.ticket, Order::BackUp(item.clone())));
+    let backups = work.back_up.iter().filter(|item| item.set.is_empty());
+    let backups = backups.map(|item| (item.ticket, Order::BackUp(item.clone())));
     let restores = work.restore.iter().filter_map(|item| match &item.source {
         Some(Source::Backup(from)) => {
             Some((item.ticket, Order::Restore(Box::new(item.clone()), from.clone())))
@@ -116,6 +140,7 @@ impl Job {
                 Ok(Work::Backup) => ("backup", &item.from, self.back_up(item, &mut backup).await),
                 Ok(Work::Check) => ("check", &item.from, self.check(item).await),
                 Ok(Work::Verify) => ("verify", &item.from, self.verify(item).await),
+                Ok(Work::Open) => ("open", &item.from, Box::pin(self.open(item)).await.map(drop)),
                 Err(_) => ("unknown", &item.from, Err("this worker is too old for it".to_owned())),
             },
             Order::Restore(item, from) => ("restore", &item.to, self.restore(item, from).await),
@@ -145,9 +170,13 @@ impl Job {
         let mut wanted = self.volumes.wanted.subscribe();
         tokio::select! {
             biased;
-            _ = wanted.wait_for(|work| !names(work, self.ticket)) => Err("it was called off".to_owned()),
+            _ = wanted.wait_for(|work| !self.is_wanted(work)) => Err("it was called off".to_owned()),
             done = Box::pin(step) => done.map_err(Reason::reason),
         }
+    }
+
+    fn is_wanted(&self, work: &pb::VolumeWork) -> bool {
+        names(work, self.ticket) && self.partners.iter().all(|ticket| names(work, *ticket))
     }
 
     fn claim(&self, stored: Option<&pb::StoredCopy>) -> Result<(Arc<Claim>, Form), String> {
@@ -236,11 +265,12 @@ pub async fn list(node: &Node, given: &pb::Repository) -> Result<Vec<Backup>, St
         listed => listed.map_err(Reason::reason)?,
     };
     let ours = snapshots.into_iter().filter(|snapshot| snapshot.method.parse::<Method>().is_ok());
-    let backup = |Snapshot { id, at_ms, bytes, method, is_set_aside, .. }| Backup {
+    let backup = |Snapshot { id, at_ms, bytes, method, is_set_aside, set, .. }| Backup {
         id,
         at_ms,
         bytes,
         method: if is_set_aside { SET_ASIDE.to_owned() } else { method },
+        set,
     };
     Ok(ours.map(backup).collect())
 }

@@ -1,5 +1,7 @@
 //! Backups and restores with the real restic, real file systems, and dumps in real containers.
 
+mod sets;
+
 use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -90,6 +92,7 @@ impl Backups {
             backup_command,
             task_id: id(1),
             id: String::new(),
+            partners: Default::default(),
         };
         let source = Some(pb::restore_part::Source::Backup(from));
         let restore = vec![pb::RestorePart { ticket, to, source, set_aside: 0 }];

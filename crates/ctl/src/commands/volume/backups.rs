@@ -82,6 +82,10 @@ pub async fn run(work: Work, args: &Args, invocation: &mut Invocation) -> Result
     let taken = invocation.client()?.back_up_volume(request).await?;
     let begun = Begun { ticket: taken.ticket, at_ms: invocation.clock.now_ms() };
     let shown = taken.part;
+    if !taken.partners.is_empty() && !args.wait.quiet {
+        let partners = taken.partners.join(", ");
+        invocation.printer.say(&format!("{shown} is backed up together with {partners}."));
+    }
     let look = |_: &Volume, part: &VolumePart| progress(work, begun, &shown, part);
     let ended = Watch::from(args.wait).part(&shown, invocation, look).await?;
     let view = RunView { part: shown, done: ended.is_some(), backup: ended.flatten() };
@@ -199,12 +203,14 @@ pub async fn list(args: &ListArgs, invocation: &mut Invocation) -> Result<(), Er
     let zone = Zone::local_or_utc();
     let mut table = Table::new(["ID", "TIME", "AGE", "SIZE", "METHOD"]).spare(&["AGE"]);
     for backup in &view.backups {
+        let partners = backup.set.iter().filter(|member| **member != view.part);
+        let how: Vec<String> = partners.map(|partner| format!(", with {partner}")).collect();
         table.row([
             backup.short_id().to_owned(),
             zone.show(backup.at_ms),
             ago(backup.at_ms, now_ms),
             backup.bytes.map_or("-".to_owned(), bytes),
-            backup.how().to_owned(),
+            format!("{}{}", backup.how(), how.concat()),
         ]);
     }
     printer.table(&table)?;

@@ -6,6 +6,7 @@
 mod cancel;
 mod costs;
 mod earlier;
+mod set;
 
 use clap::builder::NonEmptyStringValueParser;
 use cluster_client::Error;
@@ -27,7 +28,7 @@ use crate::output::Format;
 #[command(
     after_help = "Without --at, --backup or --snapshot it takes the newest backup. It first says what that costs, and \
                   asks. What the part holds is set aside for 7 days under a name such as db/1~7, and `volume restore \
-                  db/1~7` brings it back. Ctrl-C detaches."
+                  db/1~7` brings it back. Volumes that were backed up as a set are restored together. Ctrl-C detaches."
 )]
 pub struct Args {
     /// Such as db/1, or db/1~7 for what was set aside; the volume's name alone if it has one part
@@ -49,6 +50,10 @@ pub struct Args {
     /// Restore into a new volume of this name; the part stays as it is
     #[arg(long = "as", value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
     as_volume: Option<String>,
+
+    /// Restore only this part, and not the other volumes of its backup set
+    #[arg(long)]
+    alone: bool,
 
     /// The node that gets a backup and is the home afterwards (default: the home, or any node that fits if it is gone)
     #[arg(long, conflicts_with = "snapshot")]
@@ -87,6 +92,9 @@ struct RestoreView {
     node: Option<String>,
     /// The name of what it held before; null: that is not kept.
     set_aside: Option<String>,
+    /// The other members of its backup set.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    partners: Vec<RestoreView>,
 }
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
@@ -97,9 +105,10 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut client = invocation.client()?;
     client.refuse_unless_protects_volumes().await?;
     let volumes = all(false, false, invocation).await?;
-    let (shown, earlier) = Earlier::find(args, named, aside, &volumes, invocation).await?;
+    let (shown, earlier, members) = Earlier::find(args, named, aside, &volumes, invocation).await?;
     let target = Target::of(shown, &volumes);
-    let costs = costs::of(args, &target, &earlier, invocation.clock.now_ms())?;
+    let mut costs = costs::of(args, &target, &earlier, invocation.clock.now_ms())?;
+    costs.extend(set::costs(args, &target, &members, &volumes, invocation.clock.now_ms())?);
     // A new volume stops nobody and replaces nothing.
     let consent = Consent { yes: args.consent.yes || args.as_volume.is_some() };
     consent.ask(&mut invocation.printer, &costs)?;
@@ -112,6 +121,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         node: args.node.clone().unwrap_or_default(),
         home_is_off: args.home_is_off,
         restore_command: args.restore_command.clone().unwrap_or_default(),
+        partners: members.iter().map(set::Member::to_request).collect(),
     };
     let taken = client.restore_volume(request).await.map_err(|error| {
         match target.volume.filter(|_| target.part.is_some_and(|part| part.restoring)) {
@@ -133,26 +143,49 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     // The service that reads it can only be made after this command.
     watch.detach |= earlier.is_dump() && args.as_volume.is_some();
     let restored = watch.part(&taken.part, invocation, look).await?;
-    let mut view = RestoreView { part: taken.part, ..RestoreView::default() };
-    if let Some(restored) = restored {
-        let before = target.part.map(|part| part.set_aside.as_slice()).unwrap_or_default();
-        let mut asides = restored.set_aside.into_iter();
-        let aside = asides.find(|aside| before.iter().all(|old| old.number != aside.number));
-        let aside = aside.map(|aside| AsideView::of(&view.part, aside));
-        if !args.patience.is_quiet() {
-            invocation.printer.say(&ending(&view.part, &restored.node, aside.as_ref()));
-        }
-        let set_aside = aside.map(|aside| aside.name);
-        view = RestoreView { done: true, node: Some(restored.node), set_aside, ..view };
+    let mut view = outcome(args, taken.part, target.part, restored, invocation);
+    let mut is_waiting = view.done;
+    for (place, member) in (1..).zip(&members) {
+        let begun = Begun { ticket: begun.ticket.wrapping_add(place), ..begun };
+        let look = |_: &Volume, part: &VolumePart| progress(begun, &member.shown, part);
+        watch.detach = !is_waiting;
+        let restored = Box::pin(watch.part(&member.shown, invocation, look)).await?;
+        is_waiting = restored.is_some();
+        let before = Target::of(member.shown.clone(), &volumes).part;
+        view.partners.push(outcome(args, member.shown.clone(), before, restored, invocation));
     }
     match args.output {
         Format::Json => invocation.printer.json(&view)?,
         Format::Table => invocation.printer.data(&view.part)?,
     }
-    match target.volume.filter(|_| view.done && args.as_volume.is_none()) {
-        Some(volume) => waiting::services(&volume.services, &args.patience, invocation).await,
+    match target.volume.filter(|_| is_waiting && args.as_volume.is_none()) {
+        Some(volume) => {
+            let services = set::services(volume, &members, &volumes);
+            waiting::services(&services, &args.patience, invocation).await
+        }
         None => Ok(()),
     }
+}
+
+/// Reports the end for one part. `restored` is `None` if nobody waited for it.
+fn outcome(
+    args: &Args,
+    part: String,
+    before: Option<&VolumePart>,
+    restored: Option<VolumePart>,
+    invocation: &mut Invocation,
+) -> RestoreView {
+    let view = RestoreView { part, ..RestoreView::default() };
+    let Some(restored) = restored else { return view };
+    let before = before.map(|part| part.set_aside.as_slice()).unwrap_or_default();
+    let mut asides = restored.set_aside.into_iter();
+    let aside = asides.find(|aside| before.iter().all(|old| old.number != aside.number));
+    let aside = aside.map(|aside| AsideView::of(&view.part, aside));
+    if !args.patience.is_quiet() {
+        invocation.printer.say(&ending(&view.part, &restored.node, aside.as_ref()));
+    }
+    let set_aside = aside.map(|aside| aside.name);
+    RestoreView { done: true, node: Some(restored.node), set_aside, ..view }
 }
 
 fn ending(shown: &str, node: &str, aside: Option<&AsideView>) -> String {

@@ -120,6 +120,9 @@ pub struct BackupView {
     pub bytes: Option<u64>,
     /// dump, snapshot, stopped or in-use
     pub method: String,
+    /// All parts of its backup set. Only `volume backups` knows them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub set: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -212,8 +215,8 @@ impl AsideView {
 }
 
 impl From<pb::Backup> for BackupView {
-    fn from(pb::Backup { id, at_ms, bytes, method }: pb::Backup) -> Self {
-        Self { id, at_ms, bytes: Some(bytes).filter(|bytes| *bytes > 0), method }
+    fn from(pb::Backup { id, at_ms, bytes, method, set }: pb::Backup) -> Self {
+        Self { id, at_ms, bytes: Some(bytes).filter(|bytes| *bytes > 0), method, set }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Volumes as objects of their own. Those that come with a service are in `service::needs`.
 
+mod backup_sets;
 pub mod backups;
 pub mod btrfs;
 pub mod copies;
@@ -124,8 +125,7 @@ pub async fn finish_volume(
 }
 
 async fn change(context: &Context, change: DataChange) -> Result<(), Failure> {
-    let at_ms = context.clock.now_ms();
-    context.propose(Command::ChangeData { change, at_ms }).await.map(drop)
+    Box::pin(context.change_data(change)).await
 }
 
 fn part_at<'a>(state: &'a State, volume: &str, part: &str) -> Result<(PartAt, &'a Part), Failure> {

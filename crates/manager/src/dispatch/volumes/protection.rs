@@ -12,7 +12,7 @@ use cluster_model::{Changes, NodeId, State};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_planner::data::backups::serving_task;
 
-use super::{copy, images_of};
+use super::{backup_sets, copy, images_of};
 
 /// A part with its names.
 #[derive(Clone, Copy)]
@@ -106,7 +106,8 @@ fn hold(state: &State, part: Named<'_>, second: &SecondCopy) -> pb::HoldPart {
 fn back_up(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::BackUpPart> {
     let Named { name, volume, kept, .. } = part;
     let run = kept.backups.run.as_ref().filter(|run| run.node == node)?;
-    if run.stops && kept.is_held() {
+    let closed = backup_sets::closed_parts(state, kept, run);
+    if closed.iter().any(|part| part.is_held()) {
         return None;
     }
     let second = kept.second.as_ref().filter(|second| second.node == node);
@@ -114,8 +115,9 @@ fn back_up(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::BackUpPar
     let Keep { last, hourly, daily, weekly, monthly, yearly } =
         protection.backup_keep.unwrap_or(Keep::USUAL).with_newest();
     Some(pb::BackUpPart {
-        ticket: run.ticket,
+        ticket: if run.awaits_repository { run.opening_ticket() } else { run.ticket },
         work: match run.work {
+            Work::Backup if run.awaits_repository => pb::back_up_part::Work::Open,
             Work::Backup => pb::back_up_part::Work::Backup,
             Work::Check => pb::back_up_part::Work::Check,
             Work::Verify => pb::back_up_part::Work::Verify,
@@ -126,15 +128,16 @@ fn back_up(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::BackUpPar
         keep: Some(pb::KeepBackups { last, hourly, daily, weekly, monthly, yearly }),
         command: run.task.map(|_| protection.backup_command.clone()).unwrap_or_default(),
         task_id: run.task.map(|task| task.to_string()).unwrap_or_default(),
-        stopped: run.stops,
+        stopped: !closed.is_empty(),
         subset: kept.backups.checks % CHECK_SUBSETS + 1,
         newest: kept.backups.last.as_ref().map(|last| last.id.clone()).unwrap_or_default(),
+        set: run.set.iter().map(ToString::to_string).collect(),
     })
 }
 
 fn restore(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::RestorePart> {
     let Named { volume, kept, .. } = part;
-    let restore = kept.restore.as_ref().filter(|restore| restore.node == Some(node))?;
+    let restore = kept.restore.as_ref().filter(|it| it.node == Some(node) && !it.set.is_staged)?;
     let task = match restore.is_dump() {
         true => Some(serving_task(state, volume, kept)?),
         false if kept.is_held() => return None,
@@ -154,6 +157,7 @@ fn restore(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::RestorePa
                 command: command.clone(),
                 task_id: task.map(|task| task.id.to_string()).unwrap_or_default(),
                 backup_command: if keeps_dump { backup_command.clone() } else { String::new() },
+                partners: Default::default(),
             })
         }
         Origin::Snapshot { copies, number } => from_copy(copies, *number, 0),

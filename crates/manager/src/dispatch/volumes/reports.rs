@@ -26,7 +26,8 @@ pub(super) fn changes(
         let is_home = part.kept.home == node;
         let shipped = part.kept.replicas().map(|replica| shipped(replica, report, now_ms));
         let of_home = shipped.chain([snapshots(part, report, now_ms)]);
-        let of_any = [ready(part, node, report), finished(part, node, report)];
+        let of_any =
+            [ready(part, node, report), opened(part, node, report), finished(part, node, report)];
         let news = of_home.filter(|_| is_home).chain(of_any).flatten();
         changes
             .extend(news.map(|it| DataChange::of_part(part.name, part.part, part.kept.epoch, it)));
@@ -82,9 +83,19 @@ fn ready(part: Named<'_>, node: NodeId, report: &pb::VolumeReport) -> Option<Par
     Some(PartChange::Ready { order, is_late: ready.late, error: text(&ready.error) })
 }
 
+fn opened(part: Named<'_>, node: NodeId, report: &pb::VolumeReport) -> Option<PartChange> {
+    let run =
+        part.kept.backups.run.as_ref().filter(|run| run.node == node && run.awaits_repository)?;
+    let opened = report.finished.iter().find(|it| it.ticket == run.opening_ticket())?;
+    Some(match text(&opened.error) {
+        None => PartChange::RepositoryOpened { ticket: run.ticket },
+        error => PartChange::Finished { ticket: run.ticket, error, backup: None },
+    })
+}
+
 fn finished(part: Named<'_>, node: NodeId, report: &pb::VolumeReport) -> Option<PartChange> {
     let run = part.kept.backups.run.iter().filter(|run| run.node == node).map(|run| run.ticket);
-    let restore = part.kept.restore.iter().filter(|restore| restore.node == Some(node));
+    let restore = part.kept.restore.iter().filter(|it| it.node == Some(node) && !it.set.is_staged);
     let mut tickets = run.chain(restore.map(|restore| restore.ticket));
     let finished =
         tickets.find_map(|ticket| report.finished.iter().find(|it| it.ticket == ticket))?;

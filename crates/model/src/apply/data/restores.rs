@@ -7,7 +7,7 @@ use crate::id::NodeId;
 use crate::understanding::KNOWS_COPIES;
 use crate::volume::backups::Method;
 use crate::volume::change::{Earlier, PartAt};
-use crate::volume::restoring::{Aside, AsideCause, Origin, Restore};
+use crate::volume::restoring::{Aside, AsideCause, Origin, Restore, RestoreSet};
 use crate::volume::{Outcome, Part, PartName, Per, Volume, VolumeSpec};
 
 impl Step<'_> {
@@ -68,8 +68,17 @@ impl Step<'_> {
             };
             let sets_aside = if sets_aside { volume.next_epoch() } else { 0 };
             part.backups.end_run(Some("a restore began".to_owned()), at_ms);
-            part.restore =
-                Some(Restore { ticket, origin, node: None, epoch, form, sets_aside, is_needed });
+            let set = RestoreSet::default();
+            part.restore = Some(Restore {
+                ticket,
+                origin,
+                node: None,
+                epoch,
+                form,
+                sets_aside,
+                is_needed,
+                set,
+            });
             node.into_iter().for_each(|node| start_on(volume, part, node, is_away, at_ms));
         });
         Ok(())
@@ -182,8 +191,17 @@ impl Step<'_> {
         self.change_part(name, first, at_ms, |volume, part| {
             let (epoch, form) = (volume.next_epoch(), volume.spec.new_form());
             let (sets_aside, is_needed) = (0, true);
-            part.restore =
-                Some(Restore { ticket, origin, node: None, epoch, form, sets_aside, is_needed });
+            let set = RestoreSet::default();
+            part.restore = Some(Restore {
+                ticket,
+                origin,
+                node: None,
+                epoch,
+                form,
+                sets_aside,
+                is_needed,
+                set,
+            });
             start_on(volume, part, node, false, at_ms);
         });
         Ok(())

@@ -121,6 +121,10 @@ fn of_data(command: &Command) -> Option<Told> {
             DataChange::Part { at, change: PartChange::Restore { .. } } => {
                 (&at.volume, format!("a restore of part {} was ordered", at.part))
             }
+            DataChange::RestoreSet { parts, .. } => {
+                let names: Vec<String> = parts.iter().map(|(at, ..)| at.to_string()).collect();
+                (&parts.first()?.0.volume, format!("a restore of {} was ordered", names.join(", ")))
+            }
             DataChange::OrderTakeover { parts, .. } => {
                 (&parts.first()?.volume, "a takeover was ordered".to_owned())
             }

@@ -68,6 +68,7 @@ fn a_check_follows_each_week_and_one_that_failed_is_repeated() {
 fn a_task_that_is_stopped_for_its_backup_starts_again_however_that_ends() {
     for error in [None, Some("no way")] {
         let mut world = backed_up(Protection { backup_stop: true, ..Protection::default() });
+        super::grouped_backups::open_repositories(&mut world);
         assert_eq!(world.runs_on(), None);
         world.finish("data", error);
         world.protect(1);

@@ -50,7 +50,16 @@ fn part(epoch: u64, change: PartChange) -> Command {
 }
 
 fn run(work: Work) -> Run {
-    Run { ticket: 3, work, node: HOME, begun_at_ms: AT_MS, task: Some(TASK), stops: true }
+    Run {
+        ticket: 3,
+        work,
+        node: HOME,
+        begun_at_ms: AT_MS,
+        task: Some(TASK),
+        stops: true,
+        set: Vec::new(),
+        awaits_repository: false,
+    }
 }
 
 fn copied(last: bool) -> Command {
@@ -154,6 +163,9 @@ fn story() -> Vec<(&'static str, Command)> {
 pub fn commands() -> Vec<(&'static str, Command)> {
     let (state, parts) = (CopyState::Late { as_of_ms: Some(AT_MS) }, vec![(at(1), 8)]);
     let (from, node) = (Earlier::Aside(3), Some(HOME));
+    let runs = vec![(at(1), run(Work::Backup), Some(2))];
+    let set =
+        vec![(at(1), Earlier::Backup { id: "00ff00ff".into(), command: String::new() }, node)];
     let others = [
         ("update-protected-volume", Command::UpdateVolume { name: "kept".into(), spec: *spec() }),
         ("data-convert", part(1, PartChange::Convert { ticket: 7 })),
@@ -178,6 +190,12 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ),
         ("data-cancel-restores", data(DataChange::CancelRestores { restores: vec![(at(1), 6)] })),
         ("data-lose-machines", data(DataChange::LoseMachines)),
+        ("data-begin-backups", data(DataChange::BeginBackups { runs })),
+        ("data-repository-opened", part(1, PartChange::RepositoryOpened { ticket: 3 })),
+        (
+            "data-restore-set",
+            data(DataChange::RestoreSet { parts: set, home_is_off: true, ticket: 6 }),
+        ),
     ];
     story().into_iter().filter(|(name, _)| !name.is_empty()).chain(others).collect()
 }

@@ -14,16 +14,25 @@ use cluster_restic::{Error, Keep, Label, Repository, Snapshot};
 use futures::FutureExt as _;
 
 use super::checking::{larger_size_advice, volume_size};
+use super::sets::Member;
 use super::source::Size;
 use super::{Failure, Job, blocking, command, repository, source};
 use crate::volumes::age;
 use crate::volumes::subvolumes::Shelf;
 
 /// A backup that was just made.
-struct Stored {
-    id: String,
-    size: Size,
-    method: Method,
+pub(super) struct Stored {
+    pub id: String,
+    pub size: Size,
+    pub method: Method,
+}
+
+/// A repository that has answered.
+pub(super) struct Opened {
+    pub repository: Repository,
+    pub host: String,
+    /// The backups that it had before.
+    pub earlier: Vec<Snapshot>,
 }
 
 impl Job {
@@ -33,6 +42,14 @@ impl Job {
         item: &pb::BackUpPart,
         made: &mut Option<Backup>,
     ) -> Result<(), String> {
+        let mut opened = Box::pin(self.open(item)).await?;
+        let stored =
+            Box::pin(self.upload(item, &mut opened, None)).await.map_err(|it| it.message)?;
+        Box::pin(self.conclude(item, opened, stored, made)).await
+    }
+
+    /// Creates the repository if this is its first backup.
+    pub(super) async fn open(&self, item: &pb::BackUpPart) -> Result<Opened, String> {
         let node = &self.volumes.node;
         let (repository, host) = repository(node, item.repository.as_ref())?;
         let repository = if item.stopped { repository } else { repository.stepping_back() };
@@ -43,19 +60,45 @@ impl Job {
         }
         let target = repository.target().clone();
         self.while_wanted(blocking(move || target.check_persistent())).await?;
-        let mut earlier = self.while_wanted(repository.open()).await?;
-        let mut stored = Box::pin(self.store(item, &repository, host)).await;
+        let earlier = self.while_wanted(repository.open()).await?;
+        Ok(Opened { repository, host: host.to_owned(), earlier })
+    }
+
+    /// Stores the backup, and tries again if the target was full and space could be freed.
+    pub(super) async fn upload(
+        &self,
+        item: &pb::BackUpPart,
+        opened: &mut Opened,
+        member: Option<&Member>,
+    ) -> Result<Stored, Failure> {
+        let Opened { repository, host, earlier } = opened;
+        let (repository, host) = (&*repository, host.as_str());
+        let mut stored = Box::pin(self.store(item, repository, host, member)).await;
         if let Err(Failure { message, is_full: true }) = &stored {
-            let freed = self.while_wanted(free_space(&repository, host, item, &earlier)).await;
+            let freed = self.while_wanted(free_space(repository, host, item, earlier)).await;
             let failed = |why: String| format!("{message}; freeing space failed too: {why}");
             if !freed.map_err(failed)? {
-                return Err(format!("{message}; enlarge the target, or lower --backup-keep"));
+                let message = format!("{message}; enlarge the target, or lower --backup-keep");
+                return Err(Failure { message, is_full: true });
             }
-            earlier = self.while_wanted(repository.snapshots()).await?;
-            stored = Box::pin(self.store(item, &repository, host)).await;
+            *earlier = self.while_wanted(repository.snapshots()).await?;
+            stored = Box::pin(self.store(item, repository, host, member)).await;
         }
-        let Stored { id, size, method } = stored.map_err(|failure| failure.message)?;
-        *made = Some(Backup { id, at_ms: 0, bytes: size.bytes, method: method.name().to_owned() });
+        stored
+    }
+
+    /// Applies the retention after a backup was stored, and checks that the backup would fit its volume.
+    pub(super) async fn conclude(
+        &self,
+        item: &pb::BackUpPart,
+        opened: Opened,
+        stored: Stored,
+        made: &mut Option<Backup>,
+    ) -> Result<(), String> {
+        let Opened { repository, host, earlier } = opened;
+        let (host, Stored { id, size, method }) = (host.as_str(), stored);
+        let name = method.name().to_owned();
+        *made = Some(Backup { id, bytes: size.bytes, method: name, ..Backup::default() });
         let forgotten = self.while_wanted(apply_retention(&repository, host, item, &earlier)).await;
         forgotten.map_err(|why| format!("the backup was made, but older ones stay: {why}"))?;
         let Some(limit) = volume_size(item).filter(|_| method != Method::Dump) else {
@@ -79,7 +122,11 @@ impl Job {
         item: &pb::BackUpPart,
         repository: &Repository,
         host: &str,
+        member: Option<&Member>,
     ) -> Result<Stored, Failure> {
+        if let Some(member) = member {
+            return Box::pin(self.store_member(member, repository, host)).await;
+        }
         if item.command.is_empty() {
             return Box::pin(self.store_files(item, repository, host)).await;
         }
@@ -184,7 +231,7 @@ async fn apply_retention(
 
 /// Applies the retention to a full target, and deletes what the failed upload left there. Every rule of a retention
 /// keeps the newest backup. Returns whether a backup was removed, so that another attempt may succeed.
-async fn free_space(
+pub(super) async fn free_space(
     repository: &Repository,
     host: &str,
     item: &pb::BackUpPart,

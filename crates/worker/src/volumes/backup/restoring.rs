@@ -38,7 +38,8 @@ impl Job {
             None => {}
         }
         let (repository, host) = repository(node, from.repository.as_ref())?;
-        let (backup, method) = self.while_wanted(find(&repository, host, &from.id)).await?;
+        let chosen = Box::pin(self.choose_backup(from, &repository, host)).await?;
+        let (backup, method) = self.while_wanted(find(&repository, host, &chosen)).await?;
         let id = &backup.id;
         match (method == Method::Dump, from.command.is_empty()) {
             (true, true) => Err(format!("backup {id} is a dump: it needs --restore-command")),

@@ -13,7 +13,7 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 
 use crate::volumes::claims::Claim;
-use crate::volumes::file_systems::{FileSystems, Form, Kind};
+use crate::volumes::file_systems::{Form, Kind};
 use crate::volumes::subvolumes::{Shelf, Subvolumes};
 use crate::volumes::{Volumes, age, sized};
 
@@ -38,7 +38,83 @@ pub struct Source {
 
 /// Makes nothing that is missing: empty backups would push the good ones out.
 pub fn open(volumes: &Volumes, claim: &Claim, form: Form, ticket: u64) -> io::Result<Source> {
-    locate(volumes, claim, form, ticket).map_err(|error| explain_full(error, &volumes.node.name))
+    let kind = mount(volumes, claim, form, ticket)?;
+    let begun = SystemTime::now();
+    if kind == Some(Kind::Btrfs) {
+        snapshot(volumes, &volumes.subvolumes(claim.copy()), ticket)?;
+    }
+    locate(volumes, claim.copy(), kind, ticket, begun)
+}
+
+/// The first step of [`open`]. Returns the copy's file system, or `None` for a folder.
+pub fn mount(
+    volumes: &Volumes,
+    claim: &Claim,
+    form: Form,
+    ticket: u64,
+) -> io::Result<Option<Kind>> {
+    let (file_systems, copy) = (&volumes.node.parts.file_systems, claim.copy());
+    if form.size_bytes == 0 {
+        return Ok(None);
+    }
+    if file_systems.kind(copy)?.is_none() {
+        return Err(missing(volumes, &sized::kept(copy, form.size_bytes)));
+    }
+    let explain = |error| explain_full(error, &volumes.node.name);
+    let kind = file_systems.mount(claim, form).map_err(explain)?;
+    if kind == Kind::Btrfs {
+        // An interrupted attempt may have left its snapshot.
+        volumes.subvolumes(copy).delete(Shelf::Backup, ticket).map_err(explain)?;
+    }
+    Ok(Some(kind))
+}
+
+/// The second step, for btrfs: takes a snapshot of `data`, or of the newest round of a second copy. Tasks may be frozen
+/// meanwhile, so slow work belongs in [`locate`].
+pub fn snapshot(volumes: &Volumes, of: &Subvolumes, ticket: u64) -> io::Result<()> {
+    let (file_systems, to) = (&volumes.node.parts.file_systems, of.path(Shelf::Backup, ticket));
+    let explain = |error| explain_full(error, &volumes.node.name);
+    of.folder(Shelf::Backup).map_err(explain)?;
+    if of.data().try_exists()? {
+        return file_systems.snapshot(&of.data(), &to, true).map_err(explain);
+    }
+    let _alone = of.alone()?;
+    let round = of.newest_whole_round()?.ok_or_else(|| missing(volumes, &of.data()))?;
+    file_systems.snapshot(&of.path(Shelf::Shipped, round), &to, false).map_err(explain)
+}
+
+/// The last step: checks and measures the folder. `begun` is a time just before the snapshot.
+pub fn locate(
+    volumes: &Volumes,
+    copy: &Path,
+    kind: Option<Kind>,
+    ticket: u64,
+    begun: SystemTime,
+) -> io::Result<Source> {
+    let (subvolumes, is_snapshot) = (volumes.subvolumes(copy), kind == Some(Kind::Btrfs));
+    let folder = match kind {
+        None => copy.to_owned(),
+        Some(Kind::Ext4) => subvolumes.data(),
+        Some(Kind::Btrfs) => subvolumes.path(Shelf::Backup, ticket),
+    };
+    if !folder.try_exists()? {
+        return Err(missing(volumes, &folder));
+    }
+    // Only a snapshot of `data`, which tasks may have been writing, is writable.
+    if is_snapshot
+        && !volumes.node.parts.file_systems.is_read_only(&folder)?
+        && let Err(error) = prepare(&folder, &subvolumes.data(), age::doubtful_since(begun))
+    {
+        // Tidying removes it otherwise.
+        let _ = subvolumes.delete(Shelf::Backup, ticket);
+        return Err(explain_full(error, &volumes.node.name));
+    }
+    Ok(Source { size: size(&folder), folder, is_snapshot })
+}
+
+fn missing(volumes: &Volumes, path: &Path) -> io::Error {
+    let (name, path) = (&volumes.node.name, path.display());
+    io::Error::other(format!("its data is missing on {name}: {path} is not there"))
 }
 
 /// Without this, users would take a full volume for a full target.
@@ -50,65 +126,6 @@ fn explain_full(error: io::Error, node: &str) -> io::Error {
         "the volume on {node} is too full for the snapshot that a backup reads; delete files in it, or enlarge it \
          with `clusterctl volume update --size`: {error}"
     ))
-}
-
-fn locate(volumes: &Volumes, claim: &Claim, form: Form, ticket: u64) -> io::Result<Source> {
-    let (file_systems, copy) = (&volumes.node.parts.file_systems, claim.copy());
-    let missing = |path: &Path| {
-        let (name, path) = (&volumes.node.name, path.display());
-        io::Error::other(format!("its data is missing on {name}: {path} is not there"))
-    };
-    let kind = match form.size_bytes {
-        0 => None,
-        _ if file_systems.kind(copy)?.is_none() => {
-            return Err(missing(&sized::kept(copy, form.size_bytes)));
-        }
-        _ => Some(file_systems.mount(claim, form)?),
-    };
-    let subvolumes = volumes.subvolumes(copy);
-    let folder = match kind {
-        None => copy.to_owned(),
-        Some(Kind::Ext4) => subvolumes.data(),
-        Some(Kind::Btrfs) => {
-            // Of a try that broke off.
-            subvolumes.delete(Shelf::Backup, ticket)?;
-            match subvolumes.data().try_exists()? {
-                true => snapshot(&**file_systems, &subvolumes, ticket)?,
-                false => {
-                    subvolumes.folder(Shelf::Backup)?;
-                    let _alone = subvolumes.alone()?;
-                    let round = subvolumes
-                        .newest_whole_round()?
-                        .ok_or_else(|| missing(&subvolumes.data()))?;
-                    let pinned = subvolumes.path(Shelf::Backup, ticket);
-                    file_systems.snapshot(
-                        &subvolumes.path(Shelf::Shipped, round),
-                        &pinned,
-                        false,
-                    )?;
-                    pinned
-                }
-            }
-        }
-    };
-    if !folder.try_exists()? {
-        return Err(missing(&folder));
-    }
-    Ok(Source { size: size(&folder), folder, is_snapshot: kind == Some(Kind::Btrfs) })
-}
-
-/// Of `data`, which tasks may be writing.
-fn snapshot(file_systems: &dyn FileSystems, of: &Subvolumes, ticket: u64) -> io::Result<PathBuf> {
-    let since = age::doubtful_since(SystemTime::now());
-    of.folder(Shelf::Backup)?;
-    let snapshot = of.path(Shelf::Backup, ticket);
-    file_systems.snapshot(&of.data(), &snapshot, true)?;
-    if let Err(error) = prepare(&snapshot, &of.data(), since) {
-        // Tidying removes it otherwise.
-        let _ = of.delete(Shelf::Backup, ticket);
-        return Err(error);
-    }
-    Ok(snapshot)
 }
 
 /// Refuses a snapshot that lacks a subvolume of `data`, and gives its young files a ctime that they never have there.

@@ -7,6 +7,7 @@ use cluster_pb::control::v1::{Backup, SetAside, Volume, VolumePart, VolumeSnapsh
 use cluster_wire::backups::{SET_ASIDE, is_dump};
 
 use super::Args;
+use super::set::{Member, Partners};
 use crate::commands::volume::protection::ProtectionView;
 use crate::commands::volume::{aside, backups, part, part_of, unknown};
 use crate::invocation::Invocation;
@@ -52,16 +53,17 @@ pub fn parted(args: &Args) -> Result<(&str, Option<u64>), Error> {
 }
 
 impl Earlier {
-    /// With the part's full name.
+    /// With the part's full name, and the other members of the backup's set.
     pub async fn find(
         args: &Args,
         named: &str,
         aside: Option<u64>,
         volumes: &[Volume],
         invocation: &mut Invocation,
-    ) -> Result<(String, Self), Error> {
+    ) -> Result<(String, Self, Vec<Member>), Error> {
         if let Some(number) = aside.or(args.snapshot) {
-            return kept(named, number, aside.is_some(), volumes);
+            let (shown, earlier) = kept(named, number, aside.is_some(), volumes)?;
+            return Ok((shown, earlier, Vec::new()));
         }
         let now_ms = invocation.clock.now_ms();
         let at_ms = args.at.map(|at| at.at_ms(now_ms, Zone::local)).transpose()?;
@@ -70,12 +72,25 @@ impl Earlier {
         if let Some(at_ms) = at_ms {
             invocation.printer.say(&format!("--at is {}.", zone.show(at_ms)));
         }
-        let backup =
-            choose(stored.backups, args.backup.as_deref(), at_ms, &zone).map_err(|why| {
-                Error::refused(format!("{} {why}", stored.part))
-                    .hint(format!("`clusterctl volume backups {}` lists them", stored.part))
-            })?;
-        Ok((stored.part, Self::Backup(backup)))
+        let partners = Box::pin(Partners::read(args, &stored, volumes, invocation)).await?;
+        let pick = |backups| choose(backups, args.backup.as_deref(), at_ms, &zone);
+        let complete = stored.backups.iter().filter(|it| partners.members(it).is_ok());
+        let older = pick(complete.cloned().collect()).ok();
+        let backup = pick(stored.backups).map_err(|why| {
+            Error::refused(format!("{} {why}", stored.part))
+                .hint(format!("`clusterctl volume backups {}` lists them", stored.part))
+        })?;
+        let backup = match (partners.members(&backup), older) {
+            (Err(why), Some(older)) => {
+                invocation.printer.say(&format!("Skipping a newer backup: {why}."));
+                older
+            }
+            _ => backup,
+        };
+        let members = partners.members(&backup).map_err(|why| {
+            Error::refused(why).hint(format!("add --alone to restore only {}", stored.part))
+        })?;
+        Ok((stored.part, Self::Backup(backup), members))
     }
 
     pub fn is_dump(&self) -> bool {
@@ -152,6 +167,7 @@ mod tests {
             at_ms,
             bytes: 1,
             method: method.into(),
+            set: Vec::new(),
         };
         let backups = vec![backup("aa", 1000, "dump"), backup("bb", 2000, SET_ASIDE)];
         let chosen = |id| choose(backups.clone(), id, None, &Zone::local_or_utc()).unwrap();

@@ -32,7 +32,7 @@ fn run(parts: &[VolumePart], line: &str) -> (Ran, FakeManager) {
             Ok(ListBackupsResponse { part, backups: backups.clone(), repository })
         })
         .answer(|_: &BackUpVolumeRequest| {
-            Ok(BackUpVolumeResponse { part: "db/1".into(), ticket: TICKET })
+            Ok(BackUpVolumeResponse { part: "db/1".into(), ticket: TICKET, partners: Vec::new() })
         })
         .answer(|_: &RestoreVolumeRequest| {
             Ok(RestoreVolumeResponse { part: "db/1".into(), ticket: TICKET })

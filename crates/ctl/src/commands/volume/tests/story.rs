@@ -54,6 +54,7 @@ pub fn backup(id: &str, age_ms: u64) -> Backup {
         at_ms: NOW_MS - age_ms,
         bytes: 1_600_000_000,
         method: "snapshot".into(),
+        set: Vec::new(),
     }
 }
 

@@ -12,7 +12,7 @@ use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::dispatcher::v1::{ImageRequest, image_request::Ask};
 use cluster_planner::data::group::Groups;
-use cluster_planner::data::{backups, node_for_restore};
+use cluster_planner::data::{backup_sets, backups, node_for_restore};
 use cluster_restic::{Invalid, Target};
 use cluster_wire::backups::is_dump;
 use cluster_wire::{Code, Failure};
@@ -112,7 +112,8 @@ pub async fn back_up_volume(
     let (at, part) = part_at(&state, &request.volume, &request.part)?;
     let work = if request.verify { Work::Verify } else { Work::Backup };
     if let Some(run) = part.backups.run.as_ref().filter(|run| run.work == work) {
-        return Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket: run.ticket });
+        let partners = run.set.iter().filter(|it| **it != at).map(PartAt::to_string).collect();
+        return Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket: run.ticket, partners });
     }
     let not_now = |why: String| Failure::new(Code::NotNow, format!("{at} {why}"));
     let ticket = mint();
@@ -123,8 +124,16 @@ pub async fn back_up_volume(
             "would be stopped while its node makes another backup; try later".into(),
         ));
     }
-    change(context, DataChange::Part { at: at.clone(), change: backups::begin(part, run) }).await?;
-    Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket })
+    let group = Groups::of(&state).with(&at.volume, at.part).cloned().unwrap_or_default();
+    let partners = backup_sets::partners(&state, &group, &at, work).map_err(not_now)?;
+    change(context, backup_sets::begin(&state, &at, run, &partners)).await?;
+    // While a manager is too old for sets, the part is backed up alone.
+    let set = context.raft.look(|view| {
+        let part = view.state.volume(&at.volume)?.parts.get(&at.part)?;
+        Some(part.backups.run.as_ref()?.set.clone())
+    });
+    let partners = set.iter().flatten().filter(|it| **it != at).map(PartAt::to_string).collect();
+    Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket, partners })
 }
 
 pub async fn list_backups(
@@ -157,6 +166,12 @@ pub async fn restore_volume(
     let state = context.read(false).await?.state;
     let (from, ticket) = (earlier(&state, &request)?, mint());
     let node = (!request.node.is_empty()).then(|| worker(&state, &request.node)).transpose()?;
+    if !request.partners.is_empty() {
+        let (part, restore) = super::backup_sets::restore(&state, &request, node, ticket)?;
+        change(context, restore).await?;
+        tracing::info!(part, "the volumes of a backup set are being restored");
+        return Ok(pb::RestoreVolumeResponse { part, ticket });
+    }
     if request.as_volume.is_empty() {
         let (at, kept) =
             part_at(&state, &request.volume, &request.part).map_err(|mut failure| {
@@ -210,13 +225,16 @@ pub async fn restore_volume(
 }
 
 /// A node for a part whose home is away, if there is one now; else the planner finds one later.
-fn beside_others(state: &State, at: &PartAt) -> Option<cluster_model::NodeId> {
+pub(super) fn beside_others(state: &State, at: &PartAt) -> Option<cluster_model::NodeId> {
     let volume = state.volume(&at.volume)?;
     volume.parts.get(&at.part).filter(|part| state.is_away(part))?;
     node_for_restore(state, Groups::of(state).with(&at.volume, at.part)?, volume.spec.size_bytes)
 }
 
-fn earlier(state: &State, request: &pb::RestoreVolumeRequest) -> Result<Earlier, Failure> {
+pub(super) fn earlier(
+    state: &State,
+    request: &pb::RestoreVolumeRequest,
+) -> Result<Earlier, Failure> {
     let invalid = |message: &str| Failure::new(Code::InvalidField, message);
     let backup = match &request.source {
         Some(Source::Snapshot(number)) => return Ok(Earlier::Snapshot(*number)),

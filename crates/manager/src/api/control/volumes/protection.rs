@@ -77,7 +77,7 @@ pub(super) fn aside(state: &State, aside: &Aside) -> pb::SetAside {
 
 fn backup(backup: &Backup) -> pb::Backup {
     let Backup { id, at_ms, bytes, method } = backup.clone();
-    pb::Backup { id, at_ms, bytes, method: method.name().to_owned() }
+    pb::Backup { id, at_ms, bytes, method: method.name().to_owned(), set: Vec::new() }
 }
 
 fn outcome(outcome: &Outcome) -> pb::WorkOutcome {

@@ -1,0 +1,107 @@
+//! The other members of a backup set, which are restored together with the part that the user names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster_client::Error;
+use cluster_pb::control::v1::{Backup, ListBackupsResponse, SetMember, Volume};
+
+use super::earlier::{Earlier, Target};
+use super::{Args, costs};
+use crate::commands::volume::{backups, part};
+use crate::invocation::Invocation;
+
+pub struct Member {
+    /// `VOLUME/PART`
+    pub shown: String,
+    backup: Backup,
+}
+
+/// The backups of the parts that share a set with the named one, by `VOLUME/PART`.
+#[derive(Default)]
+pub struct Partners(BTreeMap<String, Vec<Backup>>);
+
+impl Member {
+    pub fn to_request(&self) -> SetMember {
+        let (volume, part) = part(&self.shown);
+        SetMember { volume, part, backup: Some(self.backup.clone()) }
+    }
+}
+
+impl Partners {
+    /// Leaves out parts that no longer exist, because nothing can be restored into them.
+    pub async fn read(
+        args: &Args,
+        own: &ListBackupsResponse,
+        volumes: &[Volume],
+        invocation: &mut Invocation,
+    ) -> Result<Self, Error> {
+        let mut partners = Self::default();
+        if args.alone || args.as_volume.is_some() {
+            return Ok(partners);
+        }
+        let names: BTreeSet<String> = own.backups.iter().flat_map(|it| it.set.clone()).collect();
+        for name in names {
+            if name == own.part || Target::of(name.clone(), volumes).part.is_none() {
+                continue;
+            }
+            let hint = format!("add --alone to restore {} without {name}", own.part);
+            let stored = backups::stored(&name, volumes, invocation).await;
+            partners.0.insert(name, stored.map_err(|error| error.hint(hint))?.backups);
+        }
+        Ok(partners)
+    }
+
+    /// The other members of the backup's set, or which one is missing.
+    pub fn members(&self, backup: &Backup) -> Result<Vec<Member>, String> {
+        let mut members = Vec::new();
+        for (shown, theirs) in self.0.iter().filter(|(shown, _)| backup.set.contains(shown)) {
+            let found = theirs.iter().find(|it| it.at_ms == backup.at_ms && it.set == backup.set);
+            let found = found.ok_or_else(|| {
+                format!("the set of backup {} lacks its backup of {shown}", backup.id)
+            })?;
+            members.push(Member { shown: shown.clone(), backup: found.clone() });
+        }
+        Ok(members)
+    }
+}
+
+/// What the restore does to the other members, and which volumes of the same services it leaves as they are.
+pub fn costs(
+    args: &Args,
+    target: &Target,
+    members: &[Member],
+    volumes: &[Volume],
+    now_ms: u64,
+) -> Result<Vec<String>, Error> {
+    let mut lines = Vec::new();
+    let Some(own) = target.volume.filter(|_| args.as_volume.is_none()) else { return Ok(lines) };
+    for Member { shown, backup } in members {
+        let (other, earlier) =
+            (Target::of(shown.clone(), volumes), Earlier::Backup(backup.clone()));
+        lines.extend(costs::of(args, &other, &earlier, now_ms)?);
+    }
+    if !members.is_empty() {
+        lines.push(format!(
+            "These volumes were backed up as a set, and are restored together; --alone restores only {}.",
+            target.shown
+        ));
+    }
+    for volume in volumes.iter().filter(|volume| volume.name != own.name) {
+        let is_member = members.iter().any(|member| part(&member.shown).0 == volume.name);
+        let shared = volume.services.iter().find(|service| own.services.contains(service));
+        if let Some(service) = shared.filter(|_| !is_member) {
+            lines.push(format!(
+                "{service} also uses {}, which keeps its present data.",
+                volume.name
+            ));
+        }
+    }
+    Ok(lines)
+}
+
+/// The services that use the part or another member of its set.
+pub fn services(own: &Volume, members: &[Member], volumes: &[Volume]) -> Vec<String> {
+    let others = members.iter().filter_map(|it| Target::of(it.shown.clone(), volumes).volume);
+    let names: BTreeSet<&String> = others.chain([own]).flat_map(|it| &it.services).collect();
+    names.into_iter().cloned().collect()
+}

@@ -1,0 +1,66 @@
+//! Restores of volumes that were backed up as a set.
+
+use cluster_pb::control::v1::restore_volume_request::Source;
+use cluster_pb::control::v1::{
+    Backup, ListBackupsRequest, ListBackupsResponse, RestoreVolumeRequest, RestoreVolumeResponse,
+    Volume,
+};
+
+use super::part;
+use super::story::{NOW_MS, backup, has};
+use crate::testing::fake::Script;
+use crate::testing::{Ran, run};
+
+/// The newest set lacks its backup of `log`. Also returns the ids of the backups that the managers were asked for.
+fn restore(arguments: &str) -> (Ran, Vec<String>) {
+    let volume = |name: &str| Volume {
+        name: name.into(),
+        services: vec!["postgres".into()],
+        parts: vec![part()],
+        ..Volume::default()
+    };
+    let volumes = vec![volume("db"), volume("log")];
+    let script = Script { volumes, time_ms: Some(NOW_MS), ..Script::default() }
+        .answer(|request: &ListBackupsRequest| {
+            let set = vec!["db/1".to_owned(), "log/1".to_owned()];
+            let member = |id: &str, age_ms: u64| Backup { set: set.clone(), ..backup(id, age_ms) };
+            let backups = match request.volume.as_str() {
+                "db" => vec![member("aa01", 120_000), member("aa02", 60_000)],
+                _ => vec![member("bb01", 120_000)],
+            };
+            let part = format!("{}/1", request.volume);
+            Ok(ListBackupsResponse { part, backups, repository: "/backups".into() })
+        })
+        .answer(|_: &RestoreVolumeRequest| {
+            Ok(RestoreVolumeResponse { part: "db/1".into(), ticket: 9 })
+        });
+    let line = format!("volume restore -y -d {arguments}");
+    let (ran, manager) = run(script, &line.split(' ').collect::<Vec<_>>());
+    let mut ids = Vec::new();
+    for request in manager.sent::<RestoreVolumeRequest>() {
+        if let Some(Source::Backup(own)) = request.source {
+            ids.push(own.id);
+        }
+        ids.extend(request.partners.into_iter().map(|member| member.backup.unwrap().id));
+    }
+    (ran, ids)
+}
+
+#[test]
+fn a_restore_takes_the_newest_complete_set() {
+    let (ran, ids) = restore("db");
+    assert_eq!(ids, ["aa01", "bb01"], "{}", ran.err);
+    has(&ran.err, &["Skipping a newer backup", "log/1 goes back to backup bb01", "--alone"]);
+    assert_eq!(restore("log").1, ["bb01", "aa01"]);
+}
+
+#[test]
+fn a_member_of_an_incomplete_set_is_restored_only_alone() {
+    let (ran, ids) = restore("db --backup aa02");
+    assert!(ran.code == 1 && ids.is_empty(), "{}", ran.err);
+    has(&ran.err, &["lacks its backup of log/1", "--alone"]);
+    let (ran, ids) = restore("db --alone");
+    assert_eq!(ids, ["aa02"], "{}", ran.err);
+    has(&ran.err, &["postgres also uses log, which keeps its present data"]);
+    assert_eq!(restore("db --as trial").1, ["aa02"]);
+}
