@@ -46,6 +46,14 @@ pub fn of_volumes(volumes: &[Volume], now_ms: u64) -> Vec<String> {
 
 pub fn of_part(volume: &Volume, part: &VolumePart, now_ms: u64) -> Vec<String> {
     let shown = format!("{}/{}", volume.name, part.name);
+    let protection = volume.spec.as_ref().and_then(|spec| spec.protection.as_ref());
+    if part.of_node && protection.is_some_and(|protection| protection.backup_every_ms > 0) {
+        return vec![format!(
+            "volume {shown}: is never backed up, because a global service keeps separate data on each node; use a \
+             replicated service, or run `clusterctl volume update {} --backup-every off`",
+            volume.name
+        )];
+    }
     let all = of_copies(&shown, part).into_iter().chain(of_backups(part, now_ms));
     all.map(|warning| format!("volume {shown}: {warning}")).collect()
 }

@@ -338,6 +338,7 @@ fn shown(
         trouble: trouble(state, kept, now_ms).unwrap_or_default().to_owned(),
         incoming: kept.epoch == 0,
         node_down: state.is_away(kept),
+        of_node: matches!(part, PartName::Node(_)),
         ..protection::shown(state, volume, kept, age(part, kept), now_ms)
     };
     pb::Volume {

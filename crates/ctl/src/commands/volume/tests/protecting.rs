@@ -209,3 +209,14 @@ fn earlier_managers_are_asked_for_nothing_that_they_would_ignore() {
         assert_eq!((ran.code, ran.err.as_str()), (0, ""), "{line}");
     }
 }
+
+#[test]
+fn the_cluster_warns_of_a_schedule_that_a_global_service_cannot_have() {
+    let warnings = |backup_every_ms| {
+        let protection = VolumeProtection { backup_every_ms, ..Default::default() };
+        let script = story(protection, &[VolumePart { of_node: true, ..part() }]);
+        run(with_target(script, ""), &words("cluster info")).0.err
+    };
+    has(&warnings(60_000), &["is never backed up", "volume update db --backup-every off"]);
+    assert!(!warnings(0).contains("never backed up"));
+}
