@@ -80,7 +80,8 @@ pub struct Offered {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Frames follow. `part` counts in the offer; `whole`: it is no difference.
+    /// Frames follow. `part` counts in the offer. `whole` means that the two nodes have no round in common, so the
+    /// receiver needs room for all data, even if the stream is a difference to a snapshot from before an update.
     Take { part: usize, name: Name, whole: bool },
     /// The last one. Is answered when the round is durable.
     Commit { round: u64, age_ms: u64 },

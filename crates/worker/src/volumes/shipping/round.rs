@@ -162,7 +162,9 @@ impl Shipper {
         for (place, (part, has)) in parts.iter().zip(&theirs).enumerate() {
             let mut parent = parents[place];
             for name in lacking(&part.listing, has, round) {
-                let step = Step::Take { part: place, name, whole: parent.is_none() };
+                // The first stream makes room for the later ones too.
+                let whole = parent == parents[place] && !matches!(parent, Some(Name::Round(_)));
+                let step = Step::Take { part: place, name, whole };
                 messages::write(&mut said, &step).await?;
                 let sent = self.send(&part.subvolumes, name, parent, &mut heard, &mut said).await;
                 sent.inspect_err(|error| part.base.note_failure(error))?;

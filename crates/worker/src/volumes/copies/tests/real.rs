@@ -246,3 +246,24 @@ async fn the_writer_gets_the_room_of_the_base_and_a_whole_copy_fits_beside_the_o
     until(|| (length() == btrfs::GROWN_MIN).then_some(()).ok_or(length())).await;
     assert!(same(&b.open(1, 2).join("table"), &table));
 }
+
+#[tokio::test]
+async fn a_refill_from_a_common_snapshot_fits_at_the_first_attempt() {
+    let nodes = Nodes::new();
+    let Nodes { a, b, .. } = &nodes;
+    let (table, home) = (a.open(1, 1).join("table"), a.subvolumes(1, 1));
+    home.snapshot(Shelf::Snapshots, 1).expect("created");
+    fill(&table, 70, 1);
+    nodes.ship().await;
+
+    let a = a.restart();
+    for round in home.list(Shelf::Shipped).expect("listed") {
+        home.delete(Shelf::Shipped, round).expect("deleted");
+    }
+    nodes.sent();
+    a.ship(&[pair(1, ("a", 1), ("b", 2)).0]);
+    a.stands(12, State::Current).await;
+    assert!((70 << 20..75 << 20).contains(&nodes.sent()), "the data is sent once");
+    a.ship(&[]);
+    assert!(same(&b.open(1, 2).join("table"), &table));
+}
