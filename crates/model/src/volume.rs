@@ -115,8 +115,8 @@ pub struct Part {
     pub form: Option<Form>,
     #[serde(default, skip_serializing_if = "unset")]
     pub second: Option<SecondCopy>,
-    /// The copy that will replace `second` on another node. Until it is current, `second` is kept current too. It never
-    /// takes over, and its node does not renew the lease.
+    /// The copy that will replace `second` on another node. Until it is current, `second` is kept current too. It cannot
+    /// take over before its promotion, but can at once afterwards: the lease needs the answers of both nodes meanwhile.
     #[serde(default, skip_serializing_if = "unset")]
     pub replacement: Option<SecondCopy>,
     /// As its home reports them, the oldest first.

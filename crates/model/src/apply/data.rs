@@ -55,6 +55,11 @@ impl Step<'_> {
             }
             DataChange::FinishImport { name } => self.finish_import(name)?,
             DataChange::Part { at, change } => self.change_protected(at, change, at_ms)?,
+            DataChange::PromoteReplacements { parts, node } => {
+                for at in parts {
+                    self.promote_replacement(at, *node, at_ms)?;
+                }
+            }
             DataChange::OrderTakeover { parts, cause, accepts_loss } => {
                 for at in parts {
                     self.order_takeover(at, *cause, *accepts_loss, at_ms)?;

@@ -217,9 +217,12 @@ impl Step<'_> {
         let given_up = self.state.edit_volume(name, |volume| {
             let mut kept = volume.parts.get(&part)?.clone();
             let (before, epoch) = (kept.copies(), kept.epoch);
+            let ticket = |part: &Part| part.second.as_ref().map(|second| second.ticket);
+            let old_ticket = ticket(&kept);
             change(volume, &mut kept);
-            if kept.second.is_none() || kept.transfer.is_some() || kept.epoch != epoch {
+            if ticket(&kept) != old_ticket || kept.transfer.is_some() || kept.epoch != epoch {
                 // Moves, restores and takeovers know only one second copy. The planner starts again afterwards.
+                // A new ticket means that the data or the lease changed, so the replacement's state is outdated too.
                 kept.replacement = None;
             }
             let given_up = &before - &kept.copies();

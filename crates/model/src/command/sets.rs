@@ -106,6 +106,7 @@ impl Command {
                     | DataChange::Part { change: PartChange::RepositoryOpened { .. }, .. },
                 ..
             } => OF_0_4,
+            Command::ChangeData { change: DataChange::PromoteReplacements { .. }, .. } => OF_0_4,
             Command::ChangeData { .. } => OF_PROTECTION,
             Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
             Command::By { command, .. } => command.set().max(OF_MONITORING),

@@ -54,6 +54,8 @@ pub enum DataChange {
     /// As [`PartChange::Restore`] for each member of a backup set, with consecutive tickets. Parts that have data get
     /// their restored copies in one step, or keep their data if one of them fails.
     RestoreSet { parts: Vec<(PartAt, Earlier, Option<NodeId>)>, home_is_off: bool, ticket: u64 },
+    /// The replacements on this node become the second copies, all or none, and keep their tickets and states.
+    PromoteReplacements { parts: Vec<PartAt>, node: NodeId },
 }
 
 /// A part as its proposer saw it.

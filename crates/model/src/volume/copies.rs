@@ -177,6 +177,14 @@ impl State {
         part.lost || self.is_down(part.home)
     }
 
+    /// Whether the part has a replacement on `node` that protects it at least as well as its second copy does.
+    pub fn can_promote_replacement(&self, part: &Part, node: NodeId) -> bool {
+        let (Some(old), Some(new)) = (&part.second, &part.replacement) else { return false };
+        let is_as_good = new.state == CopyState::Current || !old.has_complete_data();
+        let are_up = !self.is_away(part) && !self.is_down(node);
+        new.node == node && is_as_good && are_up && part.is_settled()
+    }
+
     /// Why its second copy cannot be told to take over, as the rest of a sentence about the part.
     pub fn takeover_objection(
         &self,

@@ -97,7 +97,6 @@ impl Part {
         let gone = || Some("its node was removed".to_owned());
         self.replacement.take_if(|replacement| replacement.node == node);
         if self.second.take_if(|second| second.node == node).is_some() {
-            // It has no lease yet, so it takes over only once the planner has placed it again.
             self.second = self.replacement.take();
         }
         self.asides.retain(|aside| aside.node != node);

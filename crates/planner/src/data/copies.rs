@@ -2,7 +2,7 @@
 
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::understanding::KNOWS_REPLACEMENTS;
-use cluster_model::volume::change::{PartAt, PartChange};
+use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::copies::{CopyState, SecondCopy};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Availability, Node, NodeId, State};
@@ -42,11 +42,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
         plan.search(|| choose(&state, group, first.home, &tried)).or(tried.first().copied())
     });
     let Some(node) = node else { return };
-    // The copies of a group switch together, when the last replacement is current.
-    let is_filled = |it: &SecondCopy| it.node == node && it.state == CopyState::Current;
-    let is_filling = wanted.iter().any(|(_, (_, part))| {
-        copy_to_replace(plan, part, node).is_some() && !part.replacement.iter().any(is_filled)
-    });
+    let mut replaced: Vec<PartAt> = Vec::new();
     for (at, (_, part)) in &wanted {
         let before = part.second.as_ref();
         // Between two tasks nobody says what the service wants.
@@ -55,9 +51,10 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
             false => !group.waits_for_home(&state),
         };
         let (node, replacement) = match copy_to_replace(plan, part, node) {
-            Some(old) if is_filling => (old.node, Some(node)),
-            _ => (node, None),
+            Some(old) => (old.node, Some(node)),
+            None => (node, None),
         };
+        replaced.extend(replacement.map(|_| PartAt::clone(at)));
         if before.is_none_or(|second| (second.node, second.leased) != (node, leased)) {
             let ticket = (plan.mint)();
             plan.change(at, PartChange::PlaceSecond { node, leased, ticket });
@@ -68,20 +65,29 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
             plan.change(at, PartChange::PlaceReplacement { node: replacement, ticket });
         }
     }
+    // The copies of a group switch together, when the last replacement is current.
+    let is_ready = |at: &PartAt| {
+        find(&plan.state, at)
+            .is_some_and(|(_, part)| plan.state.can_promote_replacement(part, node))
+    };
+    if !replaced.is_empty() && replaced.iter().all(is_ready) {
+        plan.add(DataChange::PromoteReplacements { parts: replaced, node });
+    }
 }
 
 fn needs_copy(volume: &Volume, part: &Part) -> bool {
     volume.spec.protection.second_copy && part.is_btrfs() && part.written
 }
 
-/// The part's second copy, if it must stay until a new one on `node` is current.
+/// The part's second copy, if only a promotion may replace it by one on `node`. That includes a copy that is still
+/// filling, because it may be complete by the time that the change is applied.
 fn copy_to_replace<'a>(plan: &Plan<'_>, part: &'a Part, node: NodeId) -> Option<&'a SecondCopy> {
     let home = plan.state.node(part.home)?;
     if home.description.understands() < KNOWS_REPLACEMENTS || is(Mutant::CopyDroppedEarly) {
         return None;
     }
     let second = part.second.as_ref()?;
-    let is_useful = second.has_complete_data() && !is_silent(plan, plan.state.node(second.node)?);
+    let is_useful = !is_silent(plan, plan.state.node(second.node)?);
     (is_useful && second.node != node).then_some(second)
 }
 

@@ -37,6 +37,7 @@ use super::Volumes;
 use super::copies::is_news;
 use super::rounds::{Dialer, Differences, Peer, named};
 use super::unwind::{catch_panic, restart_on_panic};
+use crate::contact::Moment;
 
 /// Rounds under way at once. Whole copies leave one of the places to differences, which keep other copies current.
 const ROUNDS_MAX: usize = 4;
@@ -71,6 +72,8 @@ struct Shipment {
     item: Mutex<pb::ShipPart>,
     standing: Mutex<Standing>,
     schedule: Mutex<Schedule>,
+    /// When the newest question that the other worker answered was sent.
+    answered: Mutex<Option<Moment>>,
     /// The other worker should hear how the copy stands now.
     changed: Notify,
     ended: CancellationToken,
@@ -176,6 +179,7 @@ impl Shipper {
             item: Mutex::new(item.clone()),
             standing: Mutex::new(Standing::new(item)),
             schedule: Mutex::new(Schedule { due, failures: 0, partners: BTreeSet::new() }),
+            answered: Mutex::default(),
             changed: Notify::new(),
             ended: CancellationToken::new(),
         });

@@ -27,7 +27,7 @@ impl Step<'_> {
         }
         self.change_part(&at.volume, at.part, at_ms, |volume, part| {
             if let Some(replacement) = part.replacement.take_if(|it| it.node == node) {
-                // The new ticket makes the home confirm that only this node renews its lease from now on.
+                // The planner does this only when the node of the old copy has been down for long.
                 part.give_up_second(at_ms);
                 part.second = Some(replacement);
             }
@@ -63,8 +63,26 @@ impl Step<'_> {
             }
         }
         self.change_part(&at.volume, at.part, at_ms, |volume, part| {
-            let new = |node| SecondCopy::new(node, volume.next_epoch(), ticket, false, at_ms);
+            let leased = part.second.as_ref().is_some_and(|second| second.leased);
+            let new = |node| SecondCopy::new(node, volume.next_epoch(), ticket, leased, at_ms);
             part.replacement = node.map(new);
+        });
+        Ok(())
+    }
+
+    pub(super) fn promote_replacement(
+        &mut self,
+        at: &PartAt,
+        node: NodeId,
+        at_ms: u64,
+    ) -> Result<(), Refusal> {
+        let (_, part) = self.part_at(at)?;
+        if !self.state.can_promote_replacement(part, node) {
+            return Err(not_now(at, "keeps its second copy until the replacement is current"));
+        }
+        self.change_part(&at.volume, at.part, at_ms, |_, part| {
+            part.give_up_second(at_ms);
+            part.second = part.replacement.take();
         });
         Ok(())
     }

@@ -3,9 +3,10 @@
 use cluster_model::Availability;
 use cluster_model::event::Happened;
 use cluster_model::spec::Disconnect;
+use cluster_model::volume::change::Earlier;
 use cluster_model::volume::copies::{Cause, LEASE_OVER_MS};
 use cluster_model::volume::protection::Form;
-use cluster_model::volume::restoring::ASIDE_MS;
+use cluster_model::volume::restoring::{ASIDE_MS, Snapshot};
 
 use super::*;
 
@@ -227,11 +228,77 @@ fn a_drained_node_keeps_the_copies_of_a_task_until_all_replacements_are_current(
     for volume in ["data", "log"] {
         let second = world.second(volume);
         assert_eq!((second.node, &world.part(volume).replacement), (new, &None));
-        assert!(second.is_whole() && second.leased);
-        assert!(!second.is_surely_leased(), "the home has not confirmed the new lease yet");
+        assert!(second.state == CopyState::Current && second.is_surely_leased());
     }
     assert_eq!(drain_waits(&world, old.node), [""; 0]);
     assert!(world.state.format() < 10);
+}
+
+#[test]
+fn a_replacement_can_take_over_right_after_its_promotion() {
+    let mut world = copied_world(3, &["data"]);
+    world.availability(world.second("data").node, Availability::Drain);
+    world.protect(1);
+    let new = fill_replacement(&mut world, "data");
+    world.protect(1);
+    lose_home(&mut world);
+    ready(&mut world, "data", false);
+    world.protect(2 * LEASE_OVER_S);
+    assert_eq!(world.runs_on(), Some(new));
+}
+
+#[test]
+fn replacements_are_promoted_in_one_change_that_is_refused_if_one_became_late() {
+    let mut world = copied_world(3, &["data", "log"]);
+    let old = world.second("data").node;
+    world.availability(old, Availability::Drain);
+    world.protect(1);
+    fill_replacement(&mut world, "data");
+    fill_replacement(&mut world, "log");
+    let mut planned = cluster_planner::data::plan(&world.state, world.now_ms.into(), &mut || 1);
+    assert_eq!(planned.len(), 1, "{planned:?}");
+
+    let ticket = world.part("log").replacement.as_ref().expect("placed").ticket;
+    let state = CopyState::Late { as_of_ms: None };
+    let late = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
+    world.change_part("log", late).expect("reported");
+    world.change(planned.remove(0)).expect_err("one replacement is late");
+    assert_eq!([world.second("data").node, world.second("log").node], [old; 2]);
+}
+
+#[test]
+fn a_copy_that_completes_while_its_removal_is_proposed_stays() {
+    let mut world = World::with_nodes(3);
+    world.protected_volume("data", copied());
+    world.create(DB.0, database(1, &["data"]));
+    world.protect(2);
+    let old = world.second("data").node;
+    world.availability(old, Availability::Drain);
+    let planned = cluster_planner::data::plan(&world.state, world.now_ms.into(), &mut || 1);
+    world.ship("data", CopyState::Current);
+    for change in planned {
+        world.change(change).ok();
+    }
+    assert_eq!(world.second("data").node, old);
+    assert!(world.part("data").replacement.is_some());
+}
+
+#[test]
+fn a_replacement_from_before_a_restore_is_not_promoted() {
+    let mut world = copied_world(3, &["data"]);
+    let old = world.second("data").node;
+    let kept =
+        vec![Snapshot { number: 1, at_ms: 1, service: DB, of_revision: 1, before_revision: 2 }];
+    world.change_part("data", PartChange::Snapshots { kept, for_room: false }).expect("reported");
+    world.availability(old, Availability::Drain);
+    world.protect(1);
+    fill_replacement(&mut world, "data");
+    super::restores::restore(&mut world, Earlier::Snapshot(1), false).expect("begun");
+    world.protect(1);
+    world.finish("data", None);
+    world.protect(2);
+    assert_eq!(world.second("data").node, old);
+    assert!(world.part("data").replacement.as_ref().is_some_and(|it| !it.is_whole()));
 }
 
 #[test]

@@ -170,6 +170,10 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ("update-protected-volume", Command::UpdateVolume { name: "kept".into(), spec: *spec() }),
         ("data-convert", part(1, PartChange::Convert { ticket: 7 })),
         ("data-place-replacement", part(1, PartChange::PlaceReplacement { node, ticket: 7 })),
+        (
+            "data-promote-replacements",
+            data(DataChange::PromoteReplacements { parts: vec![at(1)], node: HOME }),
+        ),
         ("data-drop-second", part(1, PartChange::DropSecond)),
         (
             "data-late",

@@ -1,4 +1,4 @@
-//! The home's questions to the worker of a second copy. Each answer for a leased copy renews the lease, and each question
+//! The home's questions to the worker of a second copy. The answers for leased copies renew the lease, and each question
 //! says how the copy stands. They have a connection of their own, so they wait behind no data.
 
 use std::io;
@@ -30,10 +30,7 @@ impl Shipper {
             let silent = |_| Err(io::Error::other("the other node does not answer"));
             let pause = match answer.unwrap_or_else(silent) {
                 Ok(answer) => {
-                    // The node of a replacement does not learn of a takeover, so its answers must not count.
-                    if lock(&shipment.item).leased {
-                        self.volumes.leases.renew(&shipment.from, sent);
-                    }
+                    self.renew_lease(shipment, sent);
                     if lock(&shipment.standing).hear(question.round, answer)
                         && let Some(due) = &mut lock(&shipment.schedule).due
                     {
@@ -52,6 +49,19 @@ impl Shipper {
                 () = shipment.changed.notified() => {}
                 () = sleep_until(begun + pause) => {}
             }
+        }
+    }
+
+    /// Renews the lease as far as the nodes of all leased copies have answered.
+    ///
+    /// The managers may promote a replacement and order it to take over without this node hearing of either. Only the
+    /// node that takes over stops answering, so the silence of any one of them must let the lease expire.
+    fn renew_lease(&self, shipment: &Shipment, sent: Moment) {
+        *lock(&shipment.answered) = Some(sent);
+        let copies = self.leased().into_iter().filter(|copy| copy.from == shipment.from);
+        // A copy without any answer has the smallest value.
+        if let Some(oldest) = copies.map(|copy| *lock(&copy.answered)).min().flatten() {
+            self.volumes.leases.renew(&shipment.from, oldest);
         }
     }
 

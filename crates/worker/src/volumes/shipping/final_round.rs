@@ -60,7 +60,7 @@ impl Shipper {
         is_leased && tickets.as_ref().is_some_and(|tickets| !tickets.contains(&shipment.ticket))
     }
 
-    fn leased(&self) -> Vec<Arc<Shipment>> {
+    pub(super) fn leased(&self) -> Vec<Arc<Shipment>> {
         self.all().into_iter().filter(|shipment| lock(&shipment.item).leased).collect()
     }
 

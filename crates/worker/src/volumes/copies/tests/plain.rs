@@ -120,6 +120,31 @@ async fn a_takeover_ends_the_answers_and_waits_for_the_lease() {
     assert_eq!(b.read(1, 2), "first");
 }
 
+/// Whether `a` gets a lease from a copy on `b` and its replacement on `c`, if only the nodes in `answering` answer.
+async fn gets_lease(is_replacement_leased: bool, answering: &[&str]) -> bool {
+    let (root, net) = (tempfile::tempdir().expect("a directory"), Arc::default());
+    let [a, b, c] = ["a", "b", "c"].map(|id| Worker::start(id, root.path(), &net, false));
+    let (second, replacement) = (pair(1, ("a", 1), ("b", 2)), pair(1, ("a", 1), ("c", 3)));
+    for (worker, hold) in [(&b, second.1), (&c, replacement.1)] {
+        let answers = answering.contains(&worker.volumes.node.id.as_str());
+        worker.hold(&[if answers { hold } else { ordered(&hold) }]);
+    }
+    a.write(1, 1, "first");
+    a.ship(&[second.0, pb::ShipPart { leased: is_replacement_leased, ..replacement.0 }]);
+    sleep(LEASE).await;
+    [&a, &b, &c].into_iter().for_each(Worker::stop);
+    a.volumes.leases.is_armed(&named(&copy(1, 1)).expect("a copy"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_needs_the_answers_of_all_leased_copies_and_of_no_others() {
+    assert!(gets_lease(true, &["b", "c"]).await);
+    assert!(!gets_lease(true, &["b"]).await, "the replacement was promoted and takes over");
+    assert!(!gets_lease(true, &["c"]).await, "the second copy takes over");
+    assert!(gets_lease(false, &["b"]).await);
+    assert!(!gets_lease(false, &["c"]).await);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_holder_that_restarts_promises_nothing_and_remembers_that_it_is_late() {
     let Pair { a, b, hold, root: _root, .. } = current().await;
