@@ -109,8 +109,8 @@ fn must_go(plan: &Plan<'_>, group: &Group, second: &SecondCopy) -> bool {
         || !group.admits(&plan.state, node)
 }
 
-/// One line for each second copy on a drained node that is being replaced, or is about to be. A copy that no other node
-/// can take stays, and the drain does not wait for it.
+/// One line for each second copy on a drained node that is being replaced, or is about to be, after one that says how to
+/// stop waiting. A copy that no other node can take stays, and the drain does not wait for it.
 pub(crate) fn drain_waits(state: &State, node: NodeId) -> Vec<String> {
     if !state.has_had_protection() {
         return Vec::new();
@@ -133,6 +133,13 @@ pub(crate) fn drain_waits(state: &State, node: NodeId) -> Vec<String> {
             lines
                 .push(format!("a new second copy of {at} is being filled on {}{trouble}", to.name));
         }
+    }
+    if let Some(name) = state.node(node).map(|node| &node.name).filter(|_| !lines.is_empty()) {
+        let summary = format!(
+            "{name} keeps its second copies until their replacements are current; `clusterctl node drain \
+             --force {name}` does not wait for that"
+        );
+        lines.insert(0, summary);
     }
     lines
 }

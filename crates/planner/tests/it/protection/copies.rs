@@ -216,12 +216,12 @@ fn a_drained_node_keeps_the_copies_of_a_task_until_all_replacements_are_current(
     let mut world = copied_world(3, &["data", "log"]);
     let old = world.second("data").clone();
     world.availability(old.node, Availability::Drain);
-    assert_eq!(drain_waits(&world, old.node).len(), 2, "the drain waits before the first plan");
+    assert_eq!(drain_waits(&world, old.node).len(), 3, "the drain waits before the first plan");
     world.protect(1);
     let new = fill_replacement(&mut world, "data");
     world.protect(60);
     assert_eq!((world.second("data"), world.state.format()), (&old, 10));
-    assert_eq!((world.state.discards().count(), drain_waits(&world, old.node).len()), (0, 2));
+    assert_eq!((world.state.discards().count(), drain_waits(&world, old.node).len()), (0, 3));
 
     fill_replacement(&mut world, "log");
     world.protect(1);
@@ -325,7 +325,9 @@ fn a_replacement_that_keeps_failing_moves_to_another_node() {
     let (state, trouble) = (CopyState::Late { as_of_ms: None }, Some("disk full".to_owned()));
     let shipped = PartChange::Shipped { ticket, state, trouble, home_failed: false };
     world.change_part("data", shipped).expect("reported");
-    assert!(drain_waits(&world, old)[0].ends_with(": disk full"));
+    let waits = drain_waits(&world, old);
+    assert!(waits[0].contains("`clusterctl node drain --force "), "{waits:?}");
+    assert!(waits[1].ends_with(": disk full"), "{waits:?}");
     world.protect(11 * 60);
     assert!(world.part("data").replacement.as_ref().is_some_and(|it| it.node != node));
     assert_eq!(world.second("data").node, old);
