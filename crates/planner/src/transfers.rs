@@ -5,6 +5,8 @@
 //! to say so. What may not begin with such nodes does not go on with them either: everything stays at home, and a drain
 //! tries again, elsewhere if need be. Data that is only brought into the cluster waits: it is on one node alone.
 
+mod together;
+
 use std::collections::BTreeMap;
 
 use cluster_model::fit::{Coming, Seeker};
@@ -14,6 +16,7 @@ use cluster_model::volume::protection::Form;
 use cluster_model::{Command, NodeId, State};
 
 use crate::schedule;
+pub use together::{companions, outcomes_to_record};
 
 /// What a sending worker would say of the moves that cannot go on; one command for each such worker.
 pub fn stranded(state: &State, now_ms: u64) -> Vec<Command> {

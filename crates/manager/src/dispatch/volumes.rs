@@ -191,8 +191,11 @@ fn moved(raft: &RaftNode, node: NodeId, report: pb::VolumeReport, at_ms: u64) ->
             let error = Some(error).filter(|error| !error.is_empty());
             Copied { ticket, last, error: error.or_else(|| objection(&state, ticket)) }
         });
-        copied.collect()
+        transfers::outcomes_to_record(&state, &copied.collect::<Vec<_>>())
     };
+    if copied.is_empty() && report.discarded.is_empty() {
+        return None;
+    }
     let discarded = report.discarded.into_iter().filter_map(|copy| {
         let pb::PartCopy { volume, volume_id, part, epoch } = copy;
         Some(PartCopy { volume, volume_id, part: part.parse().ok()?, epoch })

@@ -3,6 +3,7 @@
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as dispatcher;
 use cluster_pb::dispatcher::v1::image_request::Ask;
+use cluster_pb::dispatcher::v1::worker_message::Item as Said;
 use cluster_pb::types::v1 as types;
 
 use crate::harness::{Cluster, eventually, spec};
@@ -113,6 +114,13 @@ async fn the_volumes_of_a_task_move_and_stay_together() {
     home.until("both moves", |known| known.volume_work.send.len() == 2).await;
     cluster.control(0).move_volume(request("log", "")).await.unwrap();
     home.until("the end of both", |known| known.volume_work.send.is_empty()).await;
+
+    cluster.control(0).move_volume(request("data", "worker-2")).await.unwrap();
+    home.until("both moves", |known| known.volume_work.send.len() == 2).await;
+    let ticket = home.heard.volume_work.send[0].ticket;
+    let copied = vec![dispatcher::CopiedPart { ticket, last: false, error: "disk full".into() }];
+    home.send(Said::VolumeReport(dispatcher::VolumeReport { copied, ..Default::default() })).await;
+    home.until("the failure of both", |known| known.volume_work.send.is_empty()).await;
 }
 
 /// It would stop, and wait for a node.

@@ -7,6 +7,7 @@ mod cancelling;
 mod copies;
 mod grouped_backups;
 mod interrupted;
+mod moves;
 mod random;
 mod restores;
 mod withholding;

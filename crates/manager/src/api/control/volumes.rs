@@ -188,18 +188,16 @@ pub async fn move_volume(
 
 /// The other parts that the same tasks use on the same node. Without `to`, those whose move is cancelled too.
 fn moves_along(state: &State, volume: &str, part: PartName, to: Option<NodeId>) -> Vec<PartAt> {
-    let find = |volume: &str, part| state.volume(volume)?.parts.get(&part);
-    let groups = Groups::of(state);
-    let (Some(own), Some(group)) = (find(volume, part), groups.with(volume, part)) else {
+    let Some(own) = state.volume(volume).and_then(|it| it.parts.get(&part)) else {
         return Vec::new();
     };
     let target = |part: &Part| part.transfer.as_ref().map(|transfer| transfer.to);
     let follows = |other: &Part| match to {
-        Some(to) => other.home == own.home && other.home != to,
-        None => other.home == own.home && target(other).is_some() && target(other) == target(own),
+        Some(to) => other.home != to,
+        None => target(other).is_some() && target(other) == target(own),
     };
-    let others = group.parts.iter().filter(|at| (at.volume.as_str(), at.part) != (volume, part));
-    others.filter(|at| find(&at.volume, at.part).is_some_and(follows)).cloned().collect()
+    let others = transfers::companions(state, &Groups::of(state), volume, part);
+    others.into_iter().filter(|(_, other)| follows(other)).map(|(at, _)| at).collect()
 }
 
 pub async fn reset_volume(
