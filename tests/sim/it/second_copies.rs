@@ -38,6 +38,7 @@ ordeals! {
     a_copy_takes_over_after_its_own_power_cut: BothLosePower, "takeovers";
     tasks_go_on_without_their_copy: CopyLosesPower, "conversions";
     tasks_go_on_without_managers: ManagersAreAway, "conversions";
+    a_drained_copy_is_replaced_by_one_that_takes_over: CopyIsDrained, "replacements-of-copies";
 }
 
 macro_rules! bugs {
@@ -58,5 +59,5 @@ bugs! {
     finds_an_answer_before_the_sync: AnswerBeforeSync, Move, "durable and whole";
     finds_an_answer_after_the_order: AnswerAfterOrder, HomeLosesManagers, "one container of a slot";
     finds_an_image_that_is_removed_early: ImageRemovedEarly, Move, "data ends only";
-    finds_a_copy_that_is_dropped_early: CopyDroppedEarly, Drain, "no planned operation";
+    finds_a_copy_that_is_dropped_early: CopyDroppedEarly, CopyIsDrained, "no planned operation";
 }

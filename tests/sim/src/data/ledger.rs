@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+use cluster_model::volume::copies::SecondCopy;
 use cluster_model::volume::{Part, PartName};
 use cluster_model::{NodeId, State};
 
@@ -104,6 +105,7 @@ impl Ledger {
                     None if before.takeover().is_some() && part.takeover().is_none() => {
                         "takeovers-called-off"
                     }
+                    None if is_promoted(&before, part) => "replacements-of-copies",
                     None => continue,
                 };
                 *self.counts.entry(happened).or_default() += 1;
@@ -199,10 +201,17 @@ pub(super) fn name_of(copy: &Path) -> Option<(Key, u64)> {
     Some(((volume.to_owned(), part.parse().ok()?), epoch.parse().ok()?))
 }
 
-/// Whether an empty second copy has replaced a complete one, although no node has failed.
+/// Whether a complete second copy is gone or was replaced by an empty one, although no node has failed. No run turns
+/// second copies off.
 fn has_given_up_copy(state: &State, before: &Part, part: &Part) -> bool {
-    let (Some(old), Some(new)) = (&before.second, &part.second) else { return false };
+    let Some(old) = &before.second else { return false };
     let is_up = |node| state.node(node).is_some() && !state.is_down(node);
     let is_planned = is_up(before.home) && is_up(old.node) && old.takeover.is_none();
-    is_planned && old.has_complete_data() && !new.has_complete_data()
+    let has_copy = part.second.as_ref().is_some_and(SecondCopy::has_complete_data);
+    is_planned && old.has_complete_data() && !has_copy
+}
+
+fn is_promoted(before: &Part, part: &Part) -> bool {
+    let copies = before.replacement.as_ref().zip(part.second.as_ref());
+    copies.is_some_and(|(replacement, second)| replacement.epoch == second.epoch)
 }

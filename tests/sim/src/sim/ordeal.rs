@@ -3,10 +3,10 @@
 use anyhow::ensure;
 use cluster_model::NodeId;
 use cluster_model::volume::PartName;
-use cluster_model::volume::copies::LEASE_OVER_MS;
+use cluster_model::volume::copies::{CopyState, LEASE_OVER_MS, SecondCopy};
 use cluster_runtime::{Script, State};
 
-use super::{SECOND, Sim, WRITES};
+use super::{CONVERGE, SECOND, Sim, WRITES};
 use crate::client::owner::{DATABASE, MAX_LOSS_MS, Wish};
 use crate::faults::Fault;
 use crate::net::MILLI;
@@ -53,6 +53,8 @@ ordeals! {
     BothLosePower = "both-lose-power",
     CopyLosesPower = "copy-loses-power",
     ManagersAreAway = "managers-are-away",
+    /// The node of the second copy is drained. The home loses power as soon as the replacement is promoted.
+    CopyIsDrained = "copy-is-drained",
 }
 
 /// A part, and the hosts that have it.
@@ -102,8 +104,9 @@ impl Sim {
                 self.wish(Wish::Move { volume, part, node });
                 return Ok(5_000);
             }
-            Ordeal::Drain => {
-                self.wish(Wish::Drain { node: self.workers[home - self.managers.len()].name() });
+            Ordeal::Drain | Ordeal::CopyIsDrained => {
+                let host = if ordeal == Ordeal::Drain { home } else { second };
+                self.wish(Wish::Drain { node: self.workers[host - self.managers.len()].name() });
                 return Ok(8_000);
             }
             Ordeal::Rollback => {
@@ -164,6 +167,13 @@ impl Sim {
                 let (volume, part) = (victim.volume.clone(), victim.part.clone());
                 self.wish(Wish::AcceptLoss { volume, part });
             }
+            Ordeal::CopyIsDrained => {
+                let deadline = self.now + CONVERGE;
+                self.until(deadline, "its second copy is replaced", |sim| {
+                    sim.has_new_copies(victim)
+                })?;
+                self.strike(Fault::PowerLoss { host: victim.home, down_ms: FOR_GOOD_MS });
+            }
             _ => {}
         }
         self.until(self.now + TAKEN_OVER, "its task runs elsewhere", |sim| {
@@ -171,6 +181,19 @@ impl Sim {
         })?;
         self.tell("its task runs elsewhere");
         self.pass(2 * SECOND)
+    }
+
+    /// Whether all volumes of its task have current second copies on another host than at first.
+    fn has_new_copies(&self, victim: &Victim) -> bool {
+        let (Some(state), Ok(name)) = (self.state(), victim.part.parse::<PartName>()) else {
+            return false;
+        };
+        let is_new = |second: &SecondCopy| {
+            second.state == CopyState::Current && self.host_of(second.node) != Some(victim.second)
+        };
+        let volumes = state.volumes().filter(|(_, volume)| volume.owner == victim.service);
+        let mut parts = volumes.filter_map(|(_, volume)| volume.parts.get(&name));
+        parts.all(|part| part.second.as_ref().is_some_and(is_new))
     }
 
     fn runs_elsewhere(&self, victim: &Victim) -> bool {
