@@ -9,6 +9,7 @@
 mod child;
 mod error;
 mod locks;
+mod mounts;
 mod program;
 mod progress;
 mod reading;
@@ -19,6 +20,7 @@ mod target;
 mod version;
 
 pub use error::Error;
+pub use mounts::unmounted_share;
 pub use repository::{Keep, Repository};
 pub use snapshot::{Label, Set, Snapshot};
 pub use target::{Invalid, Target};

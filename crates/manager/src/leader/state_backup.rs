@@ -5,6 +5,7 @@
 
 mod sandbox;
 mod schedule;
+mod storage;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -16,7 +17,7 @@ use cluster_model::volume::change::DataChange;
 use cluster_model::volume::protection::{DataSettings, state_repository};
 use cluster_model::{Command, State};
 use cluster_raft::View;
-use cluster_restic::{Error, Keep, Label, Repository, Target};
+use cluster_restic::{Error, Repository, Target};
 use tokio::task::JoinSet;
 
 pub use self::sandbox::temporary_directory;
@@ -26,9 +27,6 @@ use crate::context::Context;
 /// In each snapshot: what `recover --from-snapshot` reads.
 pub const FILE: &str = "state.snapshot";
 pub const METHOD: &str = "state";
-const KEEP: Keep = Keep { last: 10, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
-/// Pruning costs more than storing, so it waits until there are so many.
-const SNAPSHOTS_MAX: usize = 60;
 
 /// Of one term of leadership. Dropping it ends restic.
 #[derive(Default)]
@@ -107,6 +105,10 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
     if let Some(directory) = context.background.run(move || checked.check_persistent()).await?? {
         sandbox::refuse_private_tmp(&directory.to_string_lossy())?;
     }
+    if let Some(path) = target.path() {
+        let (path, has_backups) = (path.to_owned(), settings.state_backup_at_ms > 0);
+        context.background.run(move || storage::check_mounted(&path, has_backups)).await??;
+    }
     let key = settings.backup_key.as_ref().context("the cluster has no key for backups")?;
     let repository = Repository::new(target, key.expose()).stepping_back();
     let host = view.state.cluster().context("there is no cluster")?.id.to_string();
@@ -120,19 +122,8 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
         anyhow::Ok(bytes)
     });
     let saved = saved.await??;
-    let label = Label { host: &host, method: METHOD, is_set_aside: false };
-    let stored = repository.store_bytes(label, FILE, &saved).await;
-    stored.map_err(|error| explained(&repository, error))?;
-    if earlier.len() >= SNAPSHOTS_MAX {
-        let forgetting = async {
-            repository.forget(&host, KEEP).await?;
-            repository.prune().await
-        };
-        if let Err(error) = forgetting.await {
-            tracing::warn!(error = chain(&error), "older backups of the state stay for now");
-        }
-    }
-    Ok(())
+    let stored = Box::pin(storage::store(&repository, &host, &saved, &earlier)).await;
+    stored.map_err(|error| explained(&repository, error))
 }
 
 fn explained(repository: &Repository, error: Error) -> anyhow::Error {
@@ -143,6 +134,9 @@ fn explained(repository: &Repository, error: Error) -> anyhow::Error {
                 "{error}; {}",
                 sandbox::write_access_advice(path.parent().unwrap_or(path))
             )
+        }
+        (Error::Full { .. }, _) => {
+            anyhow::anyhow!("{error}; enlarge the target, or lower the --backup-keep of volumes")
         }
         _ => error.into(),
     }

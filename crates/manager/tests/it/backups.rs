@@ -61,6 +61,7 @@ async fn a_cluster_comes_back_from_its_target_and_its_key_without_its_workers() 
     cluster.worker("worker-1").await;
     let folder = backup_directory().unwrap();
     let backups = folder.path().join("backups");
+    fs::create_dir(&backups).unwrap();
     cluster.control(0).update_data_settings(target(backups.to_str().unwrap(), None)).await.unwrap();
     let is_stored = async || (settings(&cluster).await.state_backup_at_ms > 0).then_some(());
     eventually("a stored state", is_stored).await;
@@ -114,4 +115,17 @@ async fn credentials_that_do_not_fit_are_refused_and_a_failure_is_recorded() {
     let failed = eventually("a failure", has_failed).await;
     assert!(failed.state_backup_error.contains("not a directory"), "{failed:?}");
     assert_eq!(failed.state_backup_at_ms, 0);
+}
+
+#[tokio::test]
+async fn state_backup_does_not_create_a_missing_target_directory() {
+    let cluster = Cluster::new().await;
+    let folder = backup_directory().unwrap();
+    let share = folder.path().join("share");
+    cluster.control(0).update_data_settings(target(share.to_str().unwrap(), None)).await.unwrap();
+    let has_failed =
+        async || Some(settings(&cluster).await).filter(|it| !it.state_backup_error.is_empty());
+    let failed = eventually("a failure", has_failed).await;
+    assert!(failed.state_backup_error.contains("mount that storage"), "{failed:?}");
+    assert!(!share.exists());
 }

@@ -1,6 +1,5 @@
 //! Makes a backup, and forgets those that are no longer kept.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 use std::time::SystemTime;
@@ -194,26 +193,13 @@ fn need_folder(folder: &Path, node: &str, has_backups: bool) -> io::Result<()> {
             target.display()
         )));
     }
-    let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    match missing_mount(&target.canonicalize()?, &fstab, &mounts) {
+    match cluster_restic::unmounted_share(target)? {
         Some(point) => Err(io::Error::other(format!(
             "{} is in /etc/fstab but is not mounted on {node}; mount it, so that backups do not go to the node's own disk",
             point.display()
         ))),
         None => Ok(()),
     }
-}
-
-/// Returns a mount point at or above `target` that `fstab` lists and `mounts` lacks.
-fn missing_mount<'a>(target: &Path, fstab: &'a str, mounts: &str) -> Option<&'a Path> {
-    fn mount_points(table: &str) -> impl Iterator<Item = &Path> {
-        let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-        entries.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new)
-    }
-    mount_points(fstab)
-        .filter(|point| target.starts_with(point) && point.parent().is_some())
-        .find(|point| !mount_points(mounts).any(|mounted| mounted == *point))
 }
 
 async fn apply_retention(
@@ -281,16 +267,7 @@ mod tests {
         let repository = target.join("volumes/db/1");
         let refused = need_folder(&repository, "worker-1", false).expect_err("refused");
         assert!(refused.to_string().contains("share is missing on worker-1"), "{refused}");
-        fs::create_dir(&target).expect("created");
+        std::fs::create_dir(&target).expect("created");
         need_folder(&repository, "worker-1", false).expect("accepted");
-    }
-
-    #[test]
-    fn unmounted_share_above_the_target_is_found() {
-        let fstab = "/dev/a / ext4\n#old:/ /srv nfs\nnas:/b /srv/share/ nfs\n/dev/b none swap\n";
-        let missing = |target: &str, mounts: &str| missing_mount(Path::new(target), fstab, mounts);
-        assert_eq!(missing("/srv/share/backups", ""), Some(Path::new("/srv/share")));
-        assert_eq!(missing("/srv/share/backups", "nas:/b /srv/share nfs4 rw 0 0\n"), None);
-        assert_eq!(missing("/srv/shared", ""), None);
     }
 }
