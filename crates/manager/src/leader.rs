@@ -13,6 +13,7 @@ mod liveness;
 mod networks;
 mod planning;
 mod report_live_nodes;
+mod repository_keys;
 mod scaling;
 pub mod state_backup;
 mod transfers;
@@ -121,6 +122,10 @@ fn begin(
         role.spawn_restarting("networks", backoff(), {
             let context = context.clone();
             move || networks::run(context.clone())
+        });
+        role.spawn_restarting("repository keys", backoff(), {
+            let context = context.clone();
+            move || repository_keys::run(context.clone())
         });
         role.spawn_restarting("scaling", backoff(), {
             let context = context.clone();

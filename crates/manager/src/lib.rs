@@ -7,6 +7,7 @@
 mod access;
 mod accesses;
 mod api;
+mod backup_passwords;
 pub mod cli;
 mod clock;
 pub mod context;

@@ -16,6 +16,13 @@ use self::busy::{Busy, Lateness};
 /// For this long a manager reports that it was busy.
 const BUSY_REPORTED: Duration = Duration::from_secs(10);
 
+/// The subjects of the leader's warnings about the backup target.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BackupWarning {
+    Passwords,
+    StateKey,
+}
+
 #[derive(Default)]
 pub struct Wellbeing {
     own: Mutex<ManagerWellbeing>,
@@ -25,6 +32,7 @@ pub struct Wellbeing {
     leads_since: Mutex<Option<Instant>>,
     /// Why a dead manager is not replaced, if one should be.
     held: Mutex<String>,
+    backup_warnings: Mutex<BTreeMap<BackupWarning, String>>,
     turns: Mutex<Lateness>,
 }
 
@@ -90,6 +98,7 @@ impl Wellbeing {
     pub fn leads(&self, since: Option<Instant>) {
         *lock(&self.leads_since) = since;
         lock(&self.held).clear();
+        lock(&self.backup_warnings).clear();
     }
 
     pub fn leads_since(&self) -> Option<Instant> {
@@ -106,6 +115,19 @@ impl Wellbeing {
 
     pub fn held(&self) -> String {
         lock(&self.held).clone()
+    }
+
+    /// Sets the warning on this subject, or ends it.
+    pub fn warn_of_backups(&self, subject: BackupWarning, text: Option<String>) {
+        let mut warnings = lock(&self.backup_warnings);
+        match text {
+            Some(text) => warnings.insert(subject, text),
+            None => warnings.remove(&subject),
+        };
+    }
+
+    pub fn backup_warnings(&self) -> Vec<String> {
+        lock(&self.backup_warnings).values().cloned().collect()
     }
 }
 

@@ -8,6 +8,7 @@
 
 mod child;
 mod error;
+mod keys;
 mod locks;
 mod mounts;
 mod program;

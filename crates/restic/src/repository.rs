@@ -12,8 +12,9 @@ use crate::target::Target;
 
 /// Without progress.
 const PATIENCE: Duration = Duration::from_secs(600);
-/// Others hold locks for a moment, too.
-const LOCKED_PAUSES: [Duration; 2] = [Duration::ZERO, Duration::from_secs(3)];
+/// Others hold locks for a moment too, and for several seconds to add a password.
+const LOCKED_PAUSES: [Duration; 3] =
+    [Duration::ZERO, Duration::from_secs(3), Duration::from_secs(10)];
 
 #[derive(Clone)]
 pub struct Repository {

@@ -50,8 +50,11 @@ fn restic(site: &Site, volume: &str, line: &str) {
     let repository = text(&site.json(&format!("volume backups {volume}"))["repository"]);
     let program = ["restic", "--no-cache", "--no-lock", "--repo", &repository];
     let line = [&["env", &key][..], &words(S3::CREDENTIALS), &program, &words(line)].concat();
-    let ran: Ran = site.lab().exec_output(Place::Client, &line).expect("restic starts").into();
-    assert_eq!(ran.code, 0, "{ran:?}");
+    // The leader adds the key to a new repository after its first backup.
+    site.wait("plain restic succeeds", || {
+        let ran: Ran = site.lab().exec_output(Place::Client, &line).expect("restic starts").into();
+        if ran.code == 0 { Ok(()) } else { Err(format!("{ran:?}")) }
+    });
 }
 
 fn files(folder: &Path) -> Vec<PathBuf> {

@@ -17,12 +17,14 @@ use cluster_model::volume::change::DataChange;
 use cluster_model::volume::protection::{DataSettings, state_repository};
 use cluster_model::{Command, State};
 use cluster_raft::View;
-use cluster_restic::{Error, Repository, Target};
+use cluster_restic::{Error, Repository, Snapshot, Target};
 use tokio::task::JoinSet;
 
 pub use self::sandbox::temporary_directory;
 use self::schedule::{Marks, Schedule};
+use crate::backup_passwords::for_state;
 use crate::context::Context;
+use crate::wellbeing::BackupWarning;
 
 /// In each snapshot: what `recover --from-snapshot` reads.
 pub const FILE: &str = "state.snapshot";
@@ -43,6 +45,7 @@ impl StateBackups {
     pub fn look(&mut self, context: &Context, view: &View) {
         let settings = view.state.data_settings();
         if settings.backup_to.is_empty() && self.running.is_empty() {
+            context.wellbeing.warn_of_backups(BackupWarning::StateKey, None);
             return;
         }
         let (marks, now_ms) = (marks(&view.state), context.clock.now_ms());
@@ -72,6 +75,8 @@ fn marks(state: &State) -> Marks {
     let [mut access, mut backups, mut wishes] = [(); 3].map(|()| DefaultHasher::new());
     let settings = state.data_settings();
     (&settings.backup_to, credentials(state, settings)).hash(&mut access);
+    // A cluster that is recovered from an earlier state would give workers the backup key again.
+    settings.separate_passwords.hash(&mut backups);
     for (_, volume) in state.volumes() {
         let newest = volume.parts.values().filter_map(|part| part.backups.last.as_ref());
         newest.for_each(|backup| backup.id.hash(&mut backups));
@@ -109,10 +114,10 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
         let (path, has_backups) = (path.to_owned(), settings.state_backup_at_ms > 0);
         context.background.run(move || storage::check_mounted(&path, has_backups)).await??;
     }
-    let key = settings.backup_key.as_ref().context("the cluster has no key for backups")?;
-    let repository = Repository::new(target, key.expose()).stepping_back();
+    let key = settings.backup_key.clone().context("the cluster has no key for backups")?;
+    let is_separate = settings.separate_passwords;
     let host = view.state.cluster().context("there is no cluster")?.id.to_string();
-    let earlier = repository.open().await.map_err(|error| explained(&repository, error))?;
+    let (repository, earlier) = Box::pin(open(target, key.expose(), is_separate)).await?;
     // In memory: on the manager's disk it would lie in the clear.
     let saved = context.background.run(move || {
         let at = (view.term, view.applied_index);
@@ -123,7 +128,39 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
     });
     let saved = saved.await??;
     let stored = Box::pin(storage::store(&repository, &host, &saved, &earlier)).await;
-    stored.map_err(|error| explained(&repository, error))
+    stored.map_err(|error| explained(&repository, error))?;
+    if is_separate {
+        let removed = Box::pin(repository.remove_password(key.expose())).await;
+        let warning = removed.err().map(|error| {
+            format!(
+                "the backup key that workers had may still open the state's backups: {}",
+                chain(&error)
+            )
+        });
+        context.wellbeing.warn_of_backups(BackupWarning::StateKey, warning);
+    }
+    Ok(())
+}
+
+/// Opens or creates the repository, and lists it. With separate passwords it never tries the key itself;
+/// [`crate::backup_passwords`] explains why.
+async fn open(
+    target: Target,
+    key: &str,
+    is_separate: bool,
+) -> anyhow::Result<(Repository, Vec<Snapshot>)> {
+    let shared = Repository::new(target, key).stepping_back();
+    if !is_separate {
+        match shared.open().await {
+            Ok(earlier) => return Ok((shared, earlier)),
+            // The cluster was recovered from a state that is older than the separation.
+            Err(Error::WrongPassword { .. }) => {}
+            Err(error) => return Err(explained(&shared, error)),
+        }
+    }
+    let repository = shared.with_password(&for_state(key));
+    let earlier = repository.open().await.map_err(|error| explained(&repository, error))?;
+    Ok((repository, earlier))
 }
 
 fn explained(repository: &Repository, error: Error) -> anyhow::Error {
@@ -138,6 +175,9 @@ fn explained(repository: &Repository, error: Error) -> anyhow::Error {
         (Error::Full { .. }, _) => {
             anyhow::anyhow!("{error}; enlarge the target, or lower the --backup-keep of volumes")
         }
+        (Error::WrongPassword { .. }, _) => anyhow::anyhow!(
+            "{error}; if this cluster last used the target with release 0.3.0, move that directory's contents elsewhere"
+        ),
         _ => error.into(),
     }
 }

@@ -105,6 +105,7 @@ pub fn as_leader(context: &Context) -> Option<pb::ListManagersResponse> {
     managers.extend(outside.map(|(id, manager)| left_over(*id, manager)));
     let mut warnings = warnings(&managers);
     warnings.extend(Some(wellbeing.held()).filter(|held| !held.is_empty()));
+    warnings.extend(wellbeing.backup_warnings());
     let may_fail = u32::try_from(rules::may_fail(&seats)).unwrap_or(u32::MAX);
     sort(&mut managers);
     Some(pb::ListManagersResponse { managers, from_leader: true, warnings, may_fail })

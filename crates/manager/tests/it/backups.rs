@@ -10,7 +10,10 @@ use cluster_wire::Code;
 
 use crate::harness::{Cluster, eventually, refusal};
 
-fn target(backup_to: &str, backup_credentials: Option<&str>) -> control::UpdateDataSettingsRequest {
+pub fn target(
+    backup_to: &str,
+    backup_credentials: Option<&str>,
+) -> control::UpdateDataSettingsRequest {
     let backup_credentials = backup_credentials.map(str::to_owned);
     control::UpdateDataSettingsRequest {
         backup_to: Some(backup_to.into()),
@@ -20,29 +23,25 @@ fn target(backup_to: &str, backup_credentials: Option<&str>) -> control::UpdateD
 }
 
 /// Managers refuse targets in temporary directories, but do not follow links to them.
-fn backup_directory() -> std::io::Result<tempfile::TempDir> {
+pub fn backup_directory() -> std::io::Result<tempfile::TempDir> {
     tempfile::tempdir_in("/proc/self/root/tmp")
 }
 
-async fn settings(cluster: &Cluster) -> control::GetDataSettingsResponse {
+pub async fn settings(cluster: &Cluster) -> control::GetDataSettingsResponse {
     let request = control::GetDataSettingsRequest::default();
     cluster.control(0).get_data_settings(request).await.unwrap().into_inner()
 }
 
-/// Whether it went well, and all that it said.
 fn recover(cluster: &Cluster, from: &Path, key: &str) -> (bool, String) {
+    recover_with(cluster, from, key, &["--yes", "--machines-are-lost"])
+}
+
+/// Returns whether it succeeded, and all its output.
+pub fn recover_with(cluster: &Cluster, from: &Path, key: &str, flags: &[&str]) -> (bool, String) {
     let (manager, key_file) = (&cluster.managers[0], from.with_extension("key"));
     fs::write(&key_file, format!("{key}\n")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_cluster-manager"));
-    command.args([
-        "recover",
-        "--yes",
-        "--machines-are-lost",
-        "--name",
-        "manager-1",
-        "--advertise",
-        &manager.address,
-    ]);
+    command.args(["recover", "--name", "manager-1", "--advertise", &manager.address]).args(flags);
     command
         .arg("--data-dir")
         .arg(&manager.data)

@@ -9,6 +9,7 @@ mod harness;
 
 mod api;
 mod backup_sets;
+mod backup_keys;
 mod backups;
 mod certificates;
 mod images;

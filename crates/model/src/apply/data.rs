@@ -50,6 +50,9 @@ impl Step<'_> {
                     }
                 });
             }
+            DataChange::SeparatePasswords => {
+                self.state.edit_data_settings(|settings| settings.separate_passwords = true);
+            }
             DataChange::ImportLive { name, spec, source, ticket } => {
                 self.import_live(name, spec, (source.clone(), *ticket), at_ms)?;
             }

@@ -90,6 +90,7 @@ impl Command {
             Command::WriteRoutedService { .. }
             | Command::ChangeIngress(_)
             | Command::ChangeCertificates(_) => OF_ROUTES,
+            Command::ChangeData { change: DataChange::SeparatePasswords, .. } => OF_0_4,
             Command::ChangeData {
                 change: DataChange::Part { change: PartChange::PlaceReplacement { .. }, .. },
                 ..

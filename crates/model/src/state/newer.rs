@@ -132,6 +132,9 @@ impl State {
         if tasks().chain(queued).any(|task| task.container.options.has_writable_secret()) {
             return FORMAT;
         }
+        if self.data_settings().needs_tenth_format() {
+            return FORMAT;
+        }
         let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
         let needs_newest = |part: &crate::volume::Part| {
             part.replacement.is_some() || !part.removed_asides.is_empty() || part.uses_backup_sets()

@@ -22,6 +22,8 @@ pub enum DataChange {
     },
     /// The leader has stored the state at this target, or failed to.
     StateBackedUp { target: String, error: Option<String> },
+    /// Workers no longer receive the backup key; see [`super::protection::DataSettings::separate_passwords`].
+    SeparatePasswords,
     /// A volume whose first part is copied from a folder that programs still write.
     ImportLive { name: String, spec: Box<VolumeSpec>, source: Source, ticket: u64 },
     /// They have stopped: the rest follows.

@@ -63,9 +63,13 @@ pub struct DataSettings {
     /// Name of a secret with lines `KEY=VALUE`; may be empty.
     #[serde(skip_serializing_if = "unset")]
     pub backup_credentials: String,
-    /// The password of all repositories. It comes with the first target and never changes.
+    /// The passwords of all repositories follow from it. It comes with the first target and never changes.
     #[serde(skip_serializing_if = "unset")]
     pub backup_key: Option<Secret>,
+    /// Workers and the state's repository have derived passwords. Until this is set, both use the key itself, as in
+    /// 0.3.0. It is never unset, so that a worker cannot obtain the key by causing a failure.
+    #[serde(skip_serializing_if = "unset")]
+    pub separate_passwords: bool,
     /// New volumes have one unless they say otherwise.
     #[serde(skip_serializing_if = "unset")]
     pub second_copy: bool,
@@ -168,6 +172,11 @@ impl Part {
 }
 
 impl DataSettings {
+    /// 0.3.0 cannot read these settings.
+    pub(crate) fn needs_tenth_format(&self) -> bool {
+        self.separate_passwords
+    }
+
     /// Of the backups of a part. It has the volume's name, so a volume that is made anew finds those of the last one.
     pub fn part_repository(&self, volume: &str, part: PartName) -> String {
         repository(&self.backup_to, &format!("volumes/{volume}/{part}"))

@@ -110,3 +110,15 @@ async fn damage_is_found_by_a_check_and_by_a_restore() {
     let restored = repository.restore(&id, &folder.path().join("out")).await;
     assert!(matches!(restored, Err(Error::Failed { .. })), "{restored:?}");
 }
+
+#[tokio::test]
+async fn passwords_are_added_once_and_can_be_removed() {
+    let folder = tempfile::tempdir().unwrap();
+    let first = made(folder.path()).await;
+    let second = first.with_password("second");
+    assert!(first.add_password("second").await.unwrap());
+    assert!(!first.add_password("second").await.unwrap());
+    second.remove_password(crate::PASSWORD).await.unwrap();
+    second.snapshots().await.unwrap();
+    assert!(matches!(first.snapshots().await, Err(Error::WrongPassword { .. })));
+}

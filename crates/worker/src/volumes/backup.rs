@@ -8,6 +8,7 @@ mod checking;
 mod command;
 mod journal;
 mod making;
+mod ownership;
 mod restoring;
 mod sets;
 mod source;
@@ -260,7 +261,9 @@ fn repository<'a>(
 
 /// Of every host, the oldest first.
 pub async fn list(node: &Node, given: &pb::Repository) -> Result<Vec<Backup>, String> {
-    let snapshots = match repository(node, Some(given))?.0.snapshots().await {
+    let repository = repository(node, Some(given))?.0;
+    ownership::share_keys(&repository).await;
+    let snapshots = match repository.snapshots().await {
         Err(cluster_restic::Error::Missing { .. }) => Vec::new(),
         listed => listed.map_err(Reason::reason)?,
     };

@@ -265,6 +265,7 @@ pub const NEED_ROOT: &[&str] = &[
     "cluster-setup::cluster_setup preflight::gather::images::",
     "cluster-setup::cluster_setup preflight::gather::storage::tests::layers_are_tried",
     "cluster-tests::",
+    "cluster-worker::cluster_worker volumes::backup::ownership::",
     "cluster-worker::cluster_worker volumes::backup::source::",
     "cluster-worker::cluster_worker volumes::btrfs::",
     "cluster-worker::cluster_worker volumes::copies::tests::real::",

@@ -171,14 +171,14 @@ fn restore(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::RestorePa
     })
 }
 
-/// Only nodes with work on it get this: it has the cluster's backup key.
+/// Only nodes with work on it get this: it has the target's credentials and the password of all volumes.
 pub fn repository(state: &State, volume: &str, part: PartName) -> pb::Repository {
     let settings = state.data_settings();
     let secret = state.file(FileKind::Secret, &settings.backup_credentials);
     let credentials = secret.and_then(|secret| secret.contents.values().next_back());
     pb::Repository {
         address: settings.part_repository(volume, part),
-        password: settings.backup_key.iter().map(|key| key.expose()).collect(),
+        password: crate::backup_passwords::for_workers(settings),
         credentials: credentials.map(|content| content.expose().to_vec()).unwrap_or_default(),
         host: format!("{volume}-{}", state.volume(volume).map_or(0, |volume| volume.id)),
     }

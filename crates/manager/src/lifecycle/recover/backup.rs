@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail};
 use cluster_model::volume::protection::state_repository;
 use cluster_restic::{Error, Repository, Target};
 
+use crate::backup_passwords::for_state;
 use crate::cli::Recover;
 use crate::leader::state_backup::{FILE, METHOD};
 
@@ -27,13 +28,20 @@ pub fn fetch(cli: &Recover, target: &str) -> anyhow::Result<Vec<u8>> {
     let address = state_repository(target);
     let target = Target::new(&address, &credentials)
         .context("cannot use --from-backup and --credentials")?;
-    let repository = Repository::new(target, key.trim());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(Box::pin(newest(&repository, &address)))
+    runtime.block_on(Box::pin(newest(target, key.trim())))
 }
 
-async fn newest(repository: &Repository, address: &str) -> anyhow::Result<Vec<u8>> {
-    let snapshots = match repository.snapshots().await {
+async fn newest(target: Target, key: &str) -> anyhow::Result<Vec<u8>> {
+    let address = target.address().to_owned();
+    let mut repository = Repository::new(target, &for_state(key));
+    let mut listed = repository.snapshots().await;
+    if matches!(listed, Err(Error::WrongPassword { .. })) {
+        // 0.3.0 used the key itself.
+        repository = repository.with_password(key);
+        listed = repository.snapshots().await;
+    }
+    let snapshots = match listed {
         Err(Error::WrongPassword { .. }) => {
             bail!(
                 "--key does not open {address}: it must be what `clusterctl cluster backup-key` printed"
@@ -50,8 +58,8 @@ async fn newest(repository: &Repository, address: &str) -> anyhow::Result<Vec<u8
     let mut bytes = Vec::new();
     repository.dump(&newest.id, FILE, &mut bytes).await.with_context(|| {
         format!(
-            "cannot read the newest state; `restic -r {address} dump ID /{FILE}` gives an older one for \
-             --from-snapshot"
+            "cannot read the newest state; `restic -r {address} dump ID /{FILE}` with the password `state:KEY` gives \
+             an older one for --from-snapshot"
         )
     })?;
     Ok(bytes)

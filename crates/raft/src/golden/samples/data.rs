@@ -168,6 +168,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         vec![(at(1), Earlier::Backup { id: "00ff00ff".into(), command: String::new() }, node)];
     let others = [
         ("update-protected-volume", Command::UpdateVolume { name: "kept".into(), spec: *spec() }),
+        ("data-separate-passwords", data(DataChange::SeparatePasswords)),
         ("data-convert", part(1, PartChange::Convert { ticket: 7 })),
         ("data-place-replacement", part(1, PartChange::PlaceReplacement { node, ticket: 7 })),
         (

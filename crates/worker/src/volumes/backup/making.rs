@@ -59,7 +59,10 @@ impl Job {
         }
         let target = repository.target().clone();
         self.while_wanted(blocking(move || target.check_persistent())).await?;
-        let earlier = self.while_wanted(repository.open()).await?;
+        let listed = self.while_wanted(repository.open()).await;
+        // Also after a failure, because the repository may lack this worker's password.
+        self.while_wanted(super::ownership::share_keys(&repository).map(Ok::<_, String>)).await?;
+        let earlier = listed?;
         Ok(Opened { repository, host: host.to_owned(), earlier })
     }
 

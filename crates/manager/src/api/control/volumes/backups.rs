@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cluster_daemon::chain;
 use cluster_model::State;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::backups::Work;
@@ -18,6 +19,7 @@ use cluster_wire::backups::is_dump;
 use cluster_wire::{Code, Failure};
 
 use super::{btrfs, change, find_part, part_at, refuse_plain, worker};
+use crate::backup_passwords;
 use crate::context::Context;
 use crate::dispatch::volumes::repository;
 use crate::ids::{self, mint};
@@ -68,6 +70,14 @@ pub async fn update_data_settings(
                  there when it stops; choose another directory"
             );
             return Err(Failure::new(Code::InvalidField, message));
+        }
+        // This precedes the first target, so that no worker ever receives the key. It fails while a manager is too old
+        // or silent, and the leader then does it later.
+        if settings.backup_key.is_none()
+            && !settings.backup_to.is_empty()
+            && let Err(failure) = change(context, DataChange::SeparatePasswords).await
+        {
+            tracing::info!(reason = %failure, "workers receive the backup key for now");
         }
     }
     let second_copy = volume_copies.map(|copies| copies == 2);
@@ -147,15 +157,43 @@ pub async fn list_backups(
     let repository = repository(&state, &request.volume, name);
     let address = repository.address.clone();
     let ask = ImageRequest { ask: Some(Ask::ListBackups(repository)), ..Default::default() };
-    let answers = context.dispatch.images.ask_everywhere(&[node], &ask, LISTING).await;
     let failed = |why: &str| Failure::new(Code::NotNow, format!("reading {address}: {why}"));
-    let reply = answers.into_iter().find_map(|answer| answer.reply);
-    let reply = reply.ok_or_else(|| failed("the worker did not answer in time"))?;
+    let nodes = [node];
+    let list = || async {
+        let answers = context.dispatch.images.ask_everywhere(&nodes, &ask, LISTING).await;
+        let reply = answers.into_iter().find_map(|answer| answer.reply);
+        reply.ok_or_else(|| failed("the worker did not answer in time"))
+    };
+    let mut reply = Box::pin(list()).await?;
+    if !reply.error.is_empty() && Box::pin(add_worker_password(&state, &address)).await {
+        reply = Box::pin(list()).await?;
+    }
     if !reply.error.is_empty() {
         return Err(failed(&reply.error));
     }
     let part = format!("{}/{name}", request.volume);
     Ok(pb::ListBackupsResponse { part, backups: reply.backups, repository: address })
+}
+
+/// The leader adds the workers' password only for parts that exist, so a repository that 0.3.0 created for a removed
+/// volume gets it here. Returns whether the password was missing and is there now.
+async fn add_worker_password(state: &State, address: &str) -> bool {
+    let settings = state.data_settings();
+    let repository = backup_passwords::repository(state, address).ok();
+    let Some(repository) = repository.filter(|_| settings.separate_passwords) else { return false };
+    let password = backup_passwords::for_workers(settings);
+    match tokio::time::timeout(LISTING, repository.add_password(&password)).await {
+        Ok(Ok(is_added)) => is_added,
+        Ok(Err(error)) => {
+            tracing::warn!(
+                address,
+                error = chain(&error),
+                "failed to add a password to a backup repository"
+            );
+            false
+        }
+        Err(_) => false,
+    }
 }
 
 pub async fn restore_volume(
