@@ -34,6 +34,8 @@ pub enum Error {
     Locked { address: String, said: String },
     #[error("restic made no progress with {address} for {} s{said}", time.as_secs())]
     Stalled { address: String, time: Duration, said: String },
+    #[error("the repository is damaged: {said}")]
+    Damaged { said: String },
     #[error("restic failed: {said}")]
     Failed { said: String },
     /// The other end of a stream, in its own words.
@@ -72,6 +74,12 @@ const UNREACHABLE: [&str; 9] = [
 ];
 const MISSING: [&str; 4] =
     ["does not exist", "no such file or directory", "nosuchbucket", "nosuchkey"];
+const DAMAGED: [&str; 4] = [
+    "ciphertext verification failed",
+    "repository contains errors",
+    "invalid data returned",
+    "not found in repository",
+];
 
 impl Error {
     pub(crate) fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
@@ -98,6 +106,8 @@ impl Error {
             Self::Unreachable { address, said }
         } else if has(&["unable to open config file", "stat(<config/>)"]) && has(&MISSING) {
             Self::Missing { address }
+        } else if has(&DAMAGED) || has(&["<data/"]) && has(&MISSING) {
+            Self::Damaged { said }
         } else {
             Self::Failed { said }
         }

@@ -194,4 +194,13 @@ fn backups_go_over_sftp_and_damage_to_them_is_found() {
     site.has_every_row(&writer);
     assert!(keys.rows().expect("its rows").is_superset(&had));
     assert_eq!(site.ballast_sum(&keys), sum);
+
+    // New backups do not count, until the user follows the advice of the warning.
+    site.cluster.bad(1, &["may refer to damaged data"], &words("volume backup keys"));
+    assert!(site.warnings("keys").contains("move the contents of"));
+    let repository = sftp.folder.join("volumes/keys/1");
+    std::fs::rename(&repository, repository.with_extension("damaged")).expect("renamed");
+    site.run("volume backup keys");
+    site.run("volume verify keys");
+    assert_eq!(site.warnings("keys"), "");
 }

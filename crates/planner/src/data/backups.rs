@@ -47,10 +47,12 @@ fn due(plan: &Plan<'_>, volume: &Volume, part: &Part) -> Option<Work> {
     if plan.state.data_settings().backup_to.is_empty() {
         return None;
     }
+    // Every backup to a damaged repository fails but is stored, so early retries would fill the target.
+    let is_retried = backups.checked.iter().all(|checked| checked.error.is_none());
     // Moments are whole periods since 1970, so they do not drift, and a new leader finds the same.
     let is_due = |last: &Outcome| {
         plan.now.since(last.at_ms) / every_ms < plan.now.ms / every_ms
-            || last.error.is_some() && plan.has_lasted(last.at_ms, AGAIN_MS)
+            || is_retried && last.error.is_some() && plan.has_lasted(last.at_ms, AGAIN_MS)
     };
     let can_be_read = part.written && part.is_settled() && !plan.state.is_away(part);
     if every_ms > 0 && can_be_read && backups.backed_up.iter().all(is_due) {

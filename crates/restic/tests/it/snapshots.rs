@@ -106,9 +106,9 @@ async fn damage_is_found_by_a_check_and_by_a_restore() {
     bytes[100] ^= 1;
     fs::write(&pack, bytes).unwrap();
     let checked = repository.check(1, 1).await;
-    assert!(matches!(checked, Err(Error::Failed { .. })), "{checked:?}");
+    assert!(matches!(checked, Err(Error::Damaged { .. })), "{checked:?}");
     let restored = repository.restore(&id, &folder.path().join("out")).await;
-    assert!(matches!(restored, Err(Error::Failed { .. })), "{restored:?}");
+    assert!(matches!(restored, Err(Error::Damaged { .. })), "{restored:?}");
 }
 
 #[tokio::test]

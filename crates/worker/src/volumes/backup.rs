@@ -6,6 +6,7 @@
 
 mod checking;
 mod command;
+mod damage;
 mod journal;
 mod making;
 mod ownership;

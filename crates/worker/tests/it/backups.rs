@@ -254,6 +254,46 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
 }
 
 #[test]
+fn damage_suspends_the_retention_until_the_repository_is_repaired() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let backups = Backups::start(&node);
+        let mut random = fs::File::open("/dev/urandom").unwrap().take(1 << 20);
+        let mut file = fs::File::create(backups.open(1, FOLDER).join("file")).unwrap();
+        io::copy(&mut random, &mut file).unwrap();
+        let run = async |ticket: u64, work: Work| {
+            let item = backups.backup(ticket, stored(1, FOLDER));
+            backups.run(pb::BackUpPart { work: work.into(), ..item }).await
+        };
+        assert_eq!(run(1, Work::Backup).await.error, "");
+        let target = PathBuf::from(backups.repository().address);
+        let folders = fs::read_dir(target.join("data")).unwrap();
+        let packs = folders.flat_map(|folder| fs::read_dir(folder.unwrap().path()).unwrap());
+        let pack = packs.map(Result::unwrap).max_by_key(|pack| pack.metadata().unwrap().len());
+        let pack = pack.unwrap().path();
+        let flip_a_bit = || {
+            let mut bytes = fs::read(&pack).unwrap();
+            bytes[100] ^= 1;
+            fs::write(&pack, bytes).unwrap();
+        };
+        flip_a_bit();
+        let remedy = "then run `clusterctl volume backup db/1`";
+        let error = run(2, Work::Verify).await.error;
+        assert!(error.contains(remedy), "{error}");
+        let untrusted = run(3, Work::Backup).await;
+        assert!(untrusted.backup.is_none() && untrusted.error.contains(remedy), "{untrusted:?}");
+        assert_eq!(backups.listed().await.len(), 2, "the retention keeps only one");
+
+        flip_a_bit();
+        assert_eq!(run(4, Work::Verify).await.error, "");
+        assert_eq!(run(5, Work::Backup).await.error, "");
+        assert_eq!(backups.listed().await.len(), 1);
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
 fn backup_and_verify_report_files_that_would_not_fit_the_volume() {
     on_a_machine(async |mut machine| {
         let (scope, node) = machine.begin().await;

@@ -65,6 +65,21 @@ fn a_check_follows_each_week_and_one_that_failed_is_repeated() {
 }
 
 #[test]
+fn failed_backup_is_not_retried_early_while_the_check_fails() {
+    let mut world = backed_up(Protection::default());
+    world.finish("data", None);
+    assert_eq!(after(&mut world, 7 * 24 * HOUR_MS), Some(Work::Backup));
+    world.finish("data", None);
+    assert_eq!(after(&mut world, 0), Some(Work::Check));
+    world.finish("data", Some("damaged"));
+    let until_next_period = HOUR_MS - world.now_ms % HOUR_MS;
+    assert_eq!(after(&mut world, until_next_period), Some(Work::Backup));
+    world.finish("data", Some("may refer to damaged data"));
+    assert_eq!(after(&mut world, HOUR_MS / 2), None);
+    assert_eq!(after(&mut world, HOUR_MS / 2), Some(Work::Backup));
+}
+
+#[test]
 fn a_task_that_is_stopped_for_its_backup_starts_again_however_that_ends() {
     for error in [None, Some("no way")] {
         let mut world = backed_up(Protection { backup_stop: true, ..Protection::default() });

@@ -7,6 +7,7 @@ use cluster_model::volume::backups::{CHECK_SUBSETS, Method};
 use cluster_pb::dispatcher::v1 as pb;
 use nix::sys::statvfs::statvfs;
 
+use super::damage::{mark_on_damage, recheck};
 use super::{DUMP, Job, blocking, find, repository, source, tidying};
 
 /// Stays free for the node's tasks.
@@ -19,7 +20,9 @@ impl Job {
         // Fails soon where the target is away.
         self.while_wanted(repository.snapshots()).await?;
         let subset = item.subset.clamp(1, CHECK_SUBSETS);
-        self.while_wanted(repository.check(subset, CHECK_SUBSETS)).await?;
+        let checking = Box::pin(repository.check(subset, CHECK_SUBSETS));
+        self.while_wanted(mark_on_damage(&repository, item, checking)).await?;
+        self.while_wanted(Box::pin(recheck(&repository, item))).await?;
         // Also frees what backups left that were cut off.
         let pruned = self.while_wanted(repository.prune()).await;
         pruned.map_err(|why| format!("no damage was found, but unused data stays: {why}"))
@@ -35,8 +38,8 @@ impl Job {
             let (backup, method) = self.while_wanted(find(&repository, host, &item.newest)).await?;
             if method == Method::Dump {
                 let mut nowhere = tokio::io::sink();
-                let bytes =
-                    self.while_wanted(repository.dump(&backup.id, DUMP, &mut nowhere)).await?;
+                let dumping = Box::pin(repository.dump(&backup.id, DUMP, &mut nowhere));
+                let bytes = self.while_wanted(mark_on_damage(&repository, item, dumping)).await?;
                 return match backup.bytes == 0 || backup.bytes == bytes {
                     true => Ok(()),
                     false => {
@@ -46,7 +49,8 @@ impl Job {
             }
             let (root, name) = (node.data.root().to_owned(), node.name.clone());
             blocking(move || need_room(&root, &name, backup.bytes)).await?;
-            self.while_wanted(repository.restore(&backup.id, &scratch)).await?;
+            let reading = Box::pin(repository.restore(&backup.id, &scratch));
+            self.while_wanted(mark_on_damage(&repository, item, reading)).await?;
             let Some(limit) = volume_size(item) else { return Ok(()) };
             let files = scratch.join(cluster_restic::FOLDER);
             let needed = blocking(move || Ok(source::size(&files).without_holes)).await?;
@@ -55,7 +59,10 @@ impl Job {
             }
             Ok(())
         };
-        let restored = restoring.await;
+        let mut restored = Box::pin(restoring).await;
+        if restored.is_ok() {
+            restored = self.while_wanted(Box::pin(recheck(&repository, item))).await;
+        }
         if let Err(error) = blocking(move || tidying::remove(&scratch)).await {
             tracing::warn!(error, "the files of a trial restore stay for now");
         }

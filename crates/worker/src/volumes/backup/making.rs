@@ -15,7 +15,7 @@ use futures::FutureExt as _;
 use super::checking::{larger_size_advice, volume_size};
 use super::sets::Member;
 use super::source::Size;
-use super::{Failure, Job, blocking, command, repository, source};
+use super::{Failure, Job, blocking, command, damage, repository, source};
 use crate::volumes::age;
 use crate::volumes::subvolumes::Shelf;
 
@@ -99,6 +99,9 @@ impl Job {
     ) -> Result<(), String> {
         let Opened { repository, host, earlier } = opened;
         let (host, Stored { id, size, method }) = (host.as_str(), stored);
+        if damage::is_marked(&earlier) {
+            return Err(damage::untrusted_backup(&repository, item, &id));
+        }
         let name = method.name().to_owned();
         *made = Some(Backup { id, bytes: size.bytes, method: name, ..Backup::default() });
         let forgotten = self.while_wanted(apply_retention(&repository, host, item, &earlier)).await;
@@ -226,6 +229,11 @@ pub(super) async fn free_space(
     item: &pb::BackUpPart,
     earlier: &[Snapshot],
 ) -> Result<bool, Error> {
+    if damage::is_marked(earlier) {
+        return Err(Error::Damaged {
+            said: "no backup is removed until it is replaced".to_owned(),
+        });
+    }
     let has_removed = forget(repository, host, item, earlier).await?;
     repository.prune_without_repacking().await?;
     Ok(has_removed)
