@@ -157,7 +157,11 @@ pub struct Recover {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["from_data", "from_snapshot"])]
     pub key: Option<PathBuf>,
 
-    /// File with the target's credentials, as lines KEY=VALUE
+    /// Id of the stored state to take instead of the newest
+    #[arg(long, value_name = "ID", conflicts_with_all = ["from_data", "from_snapshot"])]
+    pub state_id: Option<String>,
+
+    /// File with the target's credentials, as lines KEY=VALUE; the recovered cluster uses them too
     #[arg(long, value_name = "FILE", conflicts_with_all = ["from_data", "from_snapshot"])]
     pub credentials: Option<PathBuf>,
 

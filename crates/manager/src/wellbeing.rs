@@ -21,6 +21,7 @@ const BUSY_REPORTED: Duration = Duration::from_secs(10);
 pub enum BackupWarning {
     Passwords,
     StateKey,
+    SecondWriter,
 }
 
 #[derive(Default)]

@@ -7,6 +7,7 @@
 //!
 //! Volumes that services of earlier releases use have no such object, see [`plain`].
 
+pub mod backup_hosts;
 pub mod backups;
 pub mod change;
 pub mod copies;

@@ -13,6 +13,7 @@ use anyhow::Context as _;
 use cluster_archive::Header;
 use cluster_daemon::{chain, date_ms};
 use cluster_model::secrets::FileKind;
+use cluster_model::volume::backup_hosts;
 use cluster_model::volume::change::DataChange;
 use cluster_model::volume::protection::{DataSettings, state_repository};
 use cluster_model::{Command, State};
@@ -29,6 +30,8 @@ use crate::wellbeing::BackupWarning;
 /// In each snapshot: what `recover --from-snapshot` reads.
 pub const FILE: &str = "state.snapshot";
 pub const METHOD: &str = "state";
+/// Another cluster counts as a writer for this long after it has stored its state.
+const SECOND_WRITER_MS: u64 = 2 * 60 * 60 * 1000;
 
 /// Of one term of leadership. Dropping it ends restic.
 #[derive(Default)]
@@ -46,6 +49,7 @@ impl StateBackups {
         let settings = view.state.data_settings();
         if settings.backup_to.is_empty() && self.running.is_empty() {
             context.wellbeing.warn_of_backups(BackupWarning::StateKey, None);
+            context.wellbeing.warn_of_backups(BackupWarning::SecondWriter, None);
             return;
         }
         let (marks, now_ms) = (marks(&view.state), context.clock.now_ms());
@@ -116,8 +120,11 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
     }
     let key = settings.backup_key.clone().context("the cluster has no key for backups")?;
     let is_separate = settings.separate_passwords;
-    let host = view.state.cluster().context("there is no cluster")?.id.to_string();
+    let cluster = view.state.cluster().context("there is no cluster")?.id.to_string();
+    let host = backup_hosts::host(&cluster, &settings.recoveries_ms);
     let (repository, earlier) = Box::pin(open(target, key.expose(), is_separate)).await?;
+    let second_writer = second_writer(settings, &host, &earlier, date_ms());
+    context.wellbeing.warn_of_backups(BackupWarning::SecondWriter, second_writer);
     // In memory: on the manager's disk it would lie in the clear.
     let saved = context.background.run(move || {
         let at = (view.term, view.applied_index);
@@ -140,6 +147,25 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
         context.wellbeing.warn_of_backups(BackupWarning::StateKey, warning);
     }
     Ok(())
+}
+
+/// Returns a warning if another cluster has stored its state lately. Every cluster does so at least once an hour. What
+/// was stored before this cluster's recovery does not count.
+fn second_writer(
+    settings: &DataSettings,
+    host: &str,
+    stored: &[Snapshot],
+    date_ms: u64,
+) -> Option<String> {
+    let recovered_ms = settings.recoveries_ms.last().copied().unwrap_or_default();
+    let since_ms = date_ms.saturating_sub(SECOND_WRITER_MS).max(recovered_ms);
+    let other =
+        stored.iter().rfind(|it| it.method == METHOD && it.host != host && it.at_ms > since_ms)?;
+    Some(format!(
+        "another cluster writes to the backup target: {} has its state {}; stop that cluster, or give it another \
+         target with `clusterctl cluster update --backup-to`",
+        settings.backup_to, other.id
+    ))
 }
 
 /// Opens or creates the repository, and lists it. With separate passwords it never tries the key itself;

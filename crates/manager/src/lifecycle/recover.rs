@@ -68,7 +68,7 @@ fn recover(cli: &Recover, say: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
     };
     let state = source.recovered_state(cli)?;
     say(&report::before(cli, &source));
-    say(&report::backups(&source.state, &state));
+    say(&report::backups(&source, &state));
     if cli.machines_are_lost {
         say(&report::volumes(&state));
     }

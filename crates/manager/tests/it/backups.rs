@@ -89,6 +89,57 @@ async fn a_cluster_comes_back_from_its_target_and_its_key_without_its_workers() 
     assert!(!backups.exists(), "the recovered cluster wrote to the original target");
 }
 
+/// Starts the manager again, and waits until it has stored its state.
+async fn start_and_store(cluster: &mut Cluster) -> control::GetDataSettingsResponse {
+    let started_ms = cluster_daemon::date_ms();
+    cluster.managers[0].start_again(&[]);
+    eventually("a leader", async || cluster.info(0).await).await;
+    let is_stored =
+        async || Some(settings(cluster).await).filter(|it| it.state_backup_at_ms >= started_ms);
+    eventually("a stored state", is_stored).await
+}
+
+#[tokio::test]
+async fn practice_cluster_uses_its_own_credentials_and_the_original_warns_of_it() {
+    const WARNING: &str = "another cluster writes to the backup target";
+    let mut cluster = Cluster::new().await;
+    let folder = backup_directory().unwrap();
+    let (backups, credentials) = (folder.path().join("backups"), folder.path().join("credentials"));
+    fs::create_dir(&backups).unwrap();
+    fs::write(&credentials, "AWS_DEFAULT_REGION=practice\n").unwrap();
+    cluster.control(0).update_data_settings(target(backups.to_str().unwrap(), None)).await.unwrap();
+    let is_stored = async || (settings(&cluster).await.state_backup_at_ms > 0).then_some(());
+    eventually("a stored state", is_stored).await;
+    let key = cluster.control(0).get_backup_key(control::GetBackupKeyRequest {}).await;
+    let key = key.unwrap().into_inner().key;
+    cluster.managers[0].kill();
+    let data = cluster.managers[0].data.clone();
+    let original = data.with_extension("original");
+    fs::rename(&data, &original).unwrap();
+
+    let flags = ["--yes", "--credentials", credentials.to_str().unwrap()];
+    let (went_well, said) = recover_with(&cluster, &backups, &key, &flags);
+    assert!(went_well, "{said}");
+    let secret = start_and_store(&mut cluster).await.settings.unwrap().backup_credentials;
+    assert!(secret.starts_with("backup-credentials-"), "{secret}");
+    let warnings = cluster.info(0).await.unwrap().warnings.concat();
+    assert!(!warnings.contains(WARNING), "the original has not written since: {warnings}");
+    cluster.managers[0].kill();
+    fs::remove_dir_all(&data).unwrap();
+
+    // A second recovery offers the original's state, which lacks the new secret.
+    let (_, said) = recover_with(&cluster, &backups, &key, &[]);
+    let id = said.split("--state-id ").nth(1).and_then(|rest| rest.split(' ').next()).expect(&said);
+    let (_, said) = recover_with(&cluster, &backups, &key, &["--state-id", id, flags[1], flags[2]]);
+    assert!(said.contains("as the new secret"), "{said}");
+    fs::remove_dir_all(&data).unwrap();
+
+    fs::rename(&original, &data).unwrap();
+    start_and_store(&mut cluster).await;
+    let warnings = cluster.info(0).await.unwrap().warnings.concat();
+    assert!(warnings.contains(WARNING), "{warnings}");
+}
+
 #[tokio::test]
 async fn credentials_that_do_not_fit_are_refused_and_a_failure_is_recorded() {
     let cluster = Cluster::new().await;

@@ -140,6 +140,19 @@ impl State {
         self.edit_data_settings(|settings| settings.backup_to = target);
     }
 
+    /// For a recovery: backups use this secret from now on.
+    pub fn set_backup_credentials(&mut self, secret: String) {
+        self.edit_data_settings(|settings| settings.backup_credentials = secret);
+    }
+
+    /// For a recovery: this cluster's backups get host names that differ from the original's. Without a key, the two
+    /// clusters will get different keys and cannot share a repository.
+    pub fn fork_backups(&mut self, date_ms: u64) {
+        if self.data_settings().backup_key.is_some() {
+            self.edit_data_settings(|settings| settings.recoveries_ms.push(date_ms));
+        }
+    }
+
     pub(crate) fn remove_volume(&mut self, name: &str) {
         self.count_volume(name, false);
         self.edit_fourth(|fourth| fourth.volumes.remove(name));

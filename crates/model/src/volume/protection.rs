@@ -70,6 +70,9 @@ pub struct DataSettings {
     /// 0.3.0. It is never unset, so that a worker cannot obtain the key by causing a failure.
     #[serde(skip_serializing_if = "unset")]
     pub separate_passwords: bool,
+    /// The dates of the recoveries that led to this cluster, the oldest first; see [`super::backup_hosts`].
+    #[serde(skip_serializing_if = "unset")]
+    pub recoveries_ms: Vec<u64>,
     /// New volumes have one unless they say otherwise.
     #[serde(skip_serializing_if = "unset")]
     pub second_copy: bool,
@@ -174,7 +177,7 @@ impl Part {
 impl DataSettings {
     /// 0.3.0 cannot read these settings.
     pub(crate) fn needs_tenth_format(&self) -> bool {
-        self.separate_passwords
+        self.separate_passwords || !self.recoveries_ms.is_empty()
     }
 
     /// Of the backups of a part. It has the volume's name, so a volume that is made anew finds those of the last one.

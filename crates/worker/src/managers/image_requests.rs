@@ -79,8 +79,8 @@ async fn handle(
         return Ok(pb::ImageReply { parts, ..pb::ImageReply::default() });
     }
     if let Some(Ask::ListBackups(repository)) = &request.ask {
-        let backups = Box::pin(backup::list(node, repository)).await?;
-        return Ok(pb::ImageReply { backups, ..pb::ImageReply::default() });
+        let (backups, foreign_backup_ids) = Box::pin(backup::list(node, repository)).await?;
+        return Ok(pb::ImageReply { backups, foreign_backup_ids, ..pb::ImageReply::default() });
     }
     let refused = |error: cluster_image::Error| chain(&error);
     let nothing = || "this worker has no image store".to_owned();

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::chain;
+use cluster_model::volume::backup_hosts::{is_of_other_cluster, is_same_or_ancestor};
 use cluster_model::volume::backups::Method;
 use cluster_pb::control::v1::Backup;
 use cluster_pb::dispatcher::v1 as pb;
@@ -260,14 +261,19 @@ fn repository<'a>(
     Ok((repository.working_in(node.data.backups()), &given.host))
 }
 
-/// Of every host, the oldest first.
-pub async fn list(node: &Node, given: &pb::Repository) -> Result<Vec<Backup>, String> {
+/// Returns the backups of every host, the oldest first, and the ids of those that another cluster made.
+pub async fn list(
+    node: &Node,
+    given: &pb::Repository,
+) -> Result<(Vec<Backup>, Vec<String>), String> {
     let repository = repository(node, Some(given))?.0;
     ownership::share_keys(&repository).await;
     let snapshots = match repository.snapshots().await {
         Err(cluster_restic::Error::Missing { .. }) => Vec::new(),
         listed => listed.map_err(Reason::reason)?,
     };
+    let foreign = snapshots.iter().filter(|it| is_of_other_cluster(&it.host, &given.host));
+    let foreign = foreign.map(|snapshot| snapshot.id.clone()).collect();
     let ours = snapshots.into_iter().filter(|snapshot| snapshot.method.parse::<Method>().is_ok());
     let backup = |Snapshot { id, at_ms, bytes, method, is_set_aside, set, .. }| Backup {
         id,
@@ -276,13 +282,13 @@ pub async fn list(node: &Node, given: &pb::Repository) -> Result<Vec<Backup>, St
         method: if is_set_aside { SET_ASIDE.to_owned() } else { method },
         set,
     };
-    Ok(ours.map(backup).collect())
+    Ok((ours.map(backup).collect(), foreign))
 }
 
-/// The backup of this id; without one, the newest of the host.
+/// The backup of this id; without one, the newest of the host, including those from before a recovery.
 async fn find(repository: &Repository, host: &str, id: &str) -> Result<(Snapshot, Method), String> {
     let is_it = |snapshot: &Snapshot| match id {
-        "" => snapshot.host == host && !snapshot.is_set_aside,
+        "" => is_same_or_ancestor(&snapshot.host, host) && !snapshot.is_set_aside,
         id => snapshot.is_named(id),
     };
     let snapshots = repository.snapshots().await.map_err(Reason::reason)?;

@@ -116,7 +116,7 @@ impl Backups {
     }
 
     async fn listed(&self) -> Vec<(String, u64)> {
-        let listed = backup::list(&self.volumes.node, &self.repository()).await.unwrap();
+        let listed = backup::list(&self.volumes.node, &self.repository()).await.unwrap().0;
         listed.into_iter().map(|backup| (backup.method, backup.bytes)).collect()
     }
 }
@@ -216,6 +216,29 @@ fn missing_data_pushes_no_backup_out_and_checks_leave_nothing() {
         let gone = backups.run(knowing(7, Work::Backup)).await.error;
         assert!(gone.contains("mount that storage") && !target.exists(), "{gone}");
         backups.close(2);
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
+fn recovered_cluster_reads_the_backups_of_the_original_and_has_its_own_retention() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let backups = Backups::start(&node);
+        fs::write(backups.open(1, FOLDER).join("file"), "rows").unwrap();
+        let recovered = pb::Repository { host: "db-1@7".into(), ..backups.repository() };
+        let of_recovered = |ticket, work: Work| pb::BackUpPart {
+            work: work.into(),
+            repository: Some(recovered.clone()),
+            ..backups.backup(ticket, stored(1, FOLDER))
+        };
+        assert_eq!(backups.run(backups.backup(1, stored(1, FOLDER))).await.error, "");
+        assert_eq!(backups.run(of_recovered(2, Work::Verify)).await.error, "");
+        let practice = backups.run(of_recovered(3, Work::Backup)).await.backup.unwrap().id;
+        assert_eq!(backups.run(backups.backup(4, stored(1, FOLDER))).await.error, "");
+        let (listed, foreign) = backup::list(&node, &backups.repository()).await.unwrap();
+        assert_eq!((listed.len(), foreign), (2, vec![practice]));
         machine.stop(scope).await;
         machine
     });

@@ -166,6 +166,12 @@ pub async fn stored(
     let request = ListBackupsRequest { volume, part };
     let stored = client.with_clock(&invocation.clock).list_backups(request).await?;
     missing(&stored, volumes).iter().for_each(|line| invocation.printer.say(line));
+    if !stored.foreign_ids.is_empty() {
+        invocation.printer.say(&format!(
+            "warning: another cluster made these backups, which `volume restore` takes only with --backup: {}",
+            stored.foreign_ids.join(", ")
+        ));
+    }
     Ok(stored)
 }
 
@@ -189,7 +195,7 @@ pub async fn list(args: &ListArgs, invocation: &mut Invocation) -> Result<(), Er
     // Managers that cannot be reached are found out here, without the longer wait.
     invocation.client()?.refuse_unless_protects_volumes().await?;
     let volumes = all(false, false, invocation).await?;
-    let ListBackupsResponse { part, backups, repository } =
+    let ListBackupsResponse { part, backups, repository, .. } =
         stored(&args.part, &volumes, invocation).await?;
     let view =
         ListView { part, repository, backups: backups.into_iter().map(Into::into).collect() };

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use cluster_model::secrets::FileKind;
+use cluster_model::understanding::KNOWS_REPLACEMENTS;
+use cluster_model::volume::backup_hosts;
 use cluster_model::volume::backups::{CHECK_SUBSETS, Keep, Work};
 use cluster_model::volume::copies::{Cause, CopyState, SecondCopy};
 use cluster_model::volume::protection::Form;
@@ -152,7 +154,7 @@ fn restore(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::RestorePa
             let keeps_dump = restore.is_dump() && !restore.is_needed && restore.sets_aside == 0;
             let backup_command = &volume.spec.protection.backup_command;
             pb::restore_part::Source::Backup(pb::FromBackup {
-                repository: Some(repository(state, of, *part)),
+                repository: Some(repository_for_restore(state, node, of, *part, id)),
                 id: id.clone(),
                 command: command.clone(),
                 task_id: task.map(|task| task.id.to_string()).unwrap_or_default(),
@@ -176,12 +178,30 @@ pub fn repository(state: &State, volume: &str, part: PartName) -> pb::Repository
     let settings = state.data_settings();
     let secret = state.file(FileKind::Secret, &settings.backup_credentials);
     let credentials = secret.and_then(|secret| secret.contents.values().next_back());
+    let name = format!("{volume}-{}", state.volume(volume).map_or(0, |volume| volume.id));
     pb::Repository {
         address: settings.part_repository(volume, part),
         password: crate::backup_passwords::for_workers(settings),
         credentials: credentials.map(|content| content.expose().to_vec()).unwrap_or_default(),
-        host: format!("{volume}-{}", state.volume(volume).map_or(0, |volume| volume.id)),
+        host: backup_hosts::host(&name, &settings.recoveries_ms),
     }
+}
+
+/// Asked for the newest backup after a recovery, a worker of 0.3.0 looks only at the host name that it is given.
+fn repository_for_restore(
+    state: &State,
+    node: NodeId,
+    volume: &str,
+    part: PartName,
+    id: &str,
+) -> pb::Repository {
+    let mut repository = repository(state, volume, part);
+    let is_older =
+        state.node(node).is_some_and(|it| it.description.understands() < KNOWS_REPLACEMENTS);
+    if is_older && id.is_empty() {
+        repository.host = backup_hosts::predecessor(&repository.host).to_owned();
+    }
+    repository
 }
 
 /// Nodes whose orders may have changed although their volumes have not.

@@ -1,18 +1,31 @@
-//! The newest state that a leader stored with the backups.
+//! Reads a state that a leader stored with the backups.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use cluster_model::volume::protection::state_repository;
-use cluster_restic::{Error, Repository, Target};
+use cluster_restic::{Error, Repository, Snapshot, Target};
 
 use crate::backup_passwords::for_state;
 use crate::cli::Recover;
 use crate::leader::state_backup::{FILE, METHOD};
 
-/// The content of a saved snapshot. It stays in memory, as it has the cluster's keys in the clear.
-pub fn fetch(cli: &Recover, target: &str) -> anyhow::Result<Vec<u8>> {
+/// In an error.
+const IDS_SHOWN: usize = 10;
+
+/// What a recovery learns from the backup target, beside the state.
+#[derive(Default)]
+pub struct Fetched {
+    /// The content of `--credentials`. It is read only once, because the file may be a pipe.
+    pub credentials: Vec<u8>,
+    /// The newest state of each other cluster that has written to the target.
+    pub other_writers: Vec<Snapshot>,
+}
+
+/// Also returns the content of a saved snapshot. It stays in memory, as it has the cluster's keys in the clear.
+pub fn fetch(cli: &Recover, target: &str) -> anyhow::Result<(Vec<u8>, Fetched)> {
     let read = |option: &str, file: &Path| {
         fs::read(file).with_context(|| format!("cannot read {} ({option})", file.display()))
     };
@@ -29,10 +42,17 @@ pub fn fetch(cli: &Recover, target: &str) -> anyhow::Result<Vec<u8>> {
     let target = Target::new(&address, &credentials)
         .context("cannot use --from-backup and --credentials")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(Box::pin(newest(target, key.trim())))
+    let reading = Box::pin(read_state(target, key.trim(), cli.state_id.as_deref()));
+    let (bytes, other_writers) = runtime.block_on(reading)?;
+    Ok((bytes, Fetched { credentials, other_writers }))
 }
 
-async fn newest(target: Target, key: &str) -> anyhow::Result<Vec<u8>> {
+/// Reads the state of this id, or else the newest. Also returns [`Fetched::other_writers`].
+async fn read_state(
+    target: Target,
+    key: &str,
+    id: Option<&str>,
+) -> anyhow::Result<(Vec<u8>, Vec<Snapshot>)> {
     let address = target.address().to_owned();
     let mut repository = Repository::new(target, &for_state(key));
     let mut listed = repository.snapshots().await;
@@ -50,17 +70,26 @@ async fn newest(target: Target, key: &str) -> anyhow::Result<Vec<u8>> {
         Err(Error::Missing { .. }) => Vec::new(),
         listed => listed?,
     };
-    let Some(newest) = snapshots.iter().rfind(|snapshot| snapshot.method == METHOD) else {
-        bail!(
-            "no state is stored at {address}: --from-backup takes the target as --backup-to had it"
-        );
+    let states: Vec<Snapshot> = snapshots.into_iter().filter(|it| it.method == METHOD).collect();
+    ensure!(
+        !states.is_empty(),
+        "no state is stored at {address}: --from-backup takes the target as --backup-to had it"
+    );
+    let newest_ids: Vec<&str> =
+        states.iter().rev().take(IDS_SHOWN).map(|it| it.id.as_str()).collect();
+    let newest_ids = newest_ids.join(", ");
+    let Some(chosen) = states.iter().rfind(|it| id.is_none_or(|id| it.is_named(id))) else {
+        bail!("--state-id: {address} has no such state; the newest are {newest_ids}");
     };
     let mut bytes = Vec::new();
-    repository.dump(&newest.id, FILE, &mut bytes).await.with_context(|| {
+    repository.dump(&chosen.id, FILE, &mut bytes).await.with_context(|| {
         format!(
-            "cannot read the newest state; `restic -r {address} dump ID /{FILE}` with the password `state:KEY` gives \
-             an older one for --from-snapshot"
+            "cannot read the state {}; choose another with --state-id; the newest are {newest_ids}",
+            chosen.id
         )
     })?;
-    Ok(bytes)
+    let others = states.iter().filter(|it| it.host != chosen.host);
+    // The list is in the order of time, so each host keeps its newest state.
+    let others: BTreeMap<&str, &Snapshot> = others.map(|it| (it.host.as_str(), it)).collect();
+    Ok((bytes, others.into_values().cloned().collect()))
 }

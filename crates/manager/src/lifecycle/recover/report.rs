@@ -111,21 +111,39 @@ pub fn before(cli: &Recover, source: &Source) -> String {
 }
 
 /// Where the recovered cluster reads and writes backups.
-pub fn backups(saved: &State, recovered: &State) -> String {
-    let (before, target) = (&saved.data_settings().backup_to, &recovered.data_settings().backup_to);
+pub fn backups(source: &Source, recovered: &State) -> String {
+    let (before, after) = (source.state.data_settings(), recovered.data_settings());
+    let target = &after.backup_to;
     if target.is_empty() {
         return String::new();
     }
-    let text = format!(
-        "The cluster will use the backups at {target}; no other cluster may write there.\n"
-    );
-    match before == target {
-        true => text,
-        false => format!(
-            "{text}It no longer uses {before}; `clusterctl cluster update --backup-to` changes that.\n\
-             If this target needs other credentials, set them with `clusterctl cluster update --backup-credentials`.\n"
+    let mut lines = vec![
+        format!(
+            "The cluster will use the backups at {target}; no other cluster should write there."
         ),
+        "It can restore the backups that exist now, but --backup-keep will not remove them."
+            .to_owned(),
+    ];
+    if before.backup_to != *target {
+        lines.push(format!(
+            "It no longer uses {}; `clusterctl cluster update --backup-to` changes that.",
+            before.backup_to
+        ));
     }
+    if before.backup_credentials != after.backup_credentials {
+        lines.push(format!(
+            "It uses --credentials, as the new secret {}.",
+            after.backup_credentials
+        ));
+    }
+    for other in &source.fetched.other_writers {
+        lines.push(format!(
+            "An earlier or second cluster stored its last state there {} ago; --state-id {} takes that one.",
+            span(date_ms().saturating_sub(other.at_ms)),
+            other.id
+        ));
+    }
+    lines.join("\n") + "\n"
 }
 
 /// What becomes of each part in a state whose machines were lost.

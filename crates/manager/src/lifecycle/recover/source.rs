@@ -7,12 +7,15 @@ use anyhow::{Context as _, anyhow, bail};
 use cluster_archive::{SavedManager, state_hash};
 use cluster_daemon::date_ms;
 use cluster_identity::{Identity, Role, UnlockKey};
+use cluster_model::secrets::{Content, FileKind};
 use cluster_model::volume::change::DataChange;
 use cluster_model::{ClusterId, Command, Manager, NodeId, State};
 use cluster_raft::RaftNode;
 
+use super::backup::Fetched;
 use crate::cli::Recover;
 use crate::ids::mint;
+use crate::leader::state_backup::credentials;
 use crate::lifecycle::{raft_dir, unlock};
 use cluster_raft::disk::OsDisk;
 use cluster_raft::offline::{self, Beginning};
@@ -36,6 +39,8 @@ pub struct Source {
     pub begins: Beginning,
     /// What the folder was locked with; the new one is locked with it, too.
     pub lock: Option<UnlockKey>,
+    /// Empty without `--from-backup`.
+    pub fetched: Fetched,
 }
 
 pub enum Kind {
@@ -60,6 +65,8 @@ impl Source {
         if let Some(target) = self.new_backup_target(cli)? {
             state.relocate_backups(target);
         }
+        state.fork_backups(date_ms());
+        self.store_credentials(&mut state)?;
         if cli.machines_are_lost {
             let command =
                 Command::ChangeData { change: DataChange::LoseMachines, at_ms: date_ms() };
@@ -67,6 +74,29 @@ impl Source {
             applied.reply.context("cannot give the machines up (--machines-are-lost)")?;
         }
         Ok(state)
+    }
+
+    /// Makes backups use `--credentials` if they differ from those in the state. They get a new secret, because services
+    /// may use the old one.
+    fn store_credentials(&self, state: &mut State) -> anyhow::Result<()> {
+        let given = self.fetched.credentials.as_slice();
+        if given.is_empty() || credentials(state, state.data_settings()) == Some(given) {
+            return Ok(());
+        }
+        let at_ms = date_ms();
+        let name = format!("backup-credentials-{at_ms}");
+        let command = Command::CreateFile {
+            kind: FileKind::Secret,
+            name: name.clone(),
+            labels: Default::default(),
+            template: false,
+            content: Content::new(given.to_vec()),
+            at_ms,
+        };
+        let applied = cluster_model::apply(state, self.begins.index, &command);
+        applied.reply.context("cannot store --credentials as a secret")?;
+        state.set_backup_credentials(name);
+        Ok(())
     }
 
     /// The target of `--from-backup`, if the state names another one. A recovery from a copy must neither read the
@@ -156,9 +186,12 @@ pub fn from_snapshot(cli: &Recover) -> anyhow::Result<Source> {
             "--advertise is needed with {option}: IP:PORT at which others will reach this manager"
         );
     };
+    let mut fetched = Fetched::default();
     let (read, from) = match (&cli.from_backup, &cli.from_snapshot) {
         (Some(target), _) => {
-            (cluster_archive::read(&super::backup::fetch(cli, target)?[..]), target.clone())
+            let bytes;
+            (bytes, fetched) = super::backup::fetch(cli, target)?;
+            (cluster_archive::read(&bytes[..]), target.clone())
         }
         (None, Some(file)) => {
             let opened =
@@ -173,7 +206,8 @@ pub fn from_snapshot(cli: &Recover) -> anyhow::Result<Source> {
     let dropped = members(&state, None);
     let kind = Kind::Snapshot { created_at_ms: header.created_at_ms, program: header.program };
     let position = (header.term, header.term, header.index);
-    finish(state, cluster_id, position, kind, dropped, name, address.to_string())
+    let source = finish(state, cluster_id, position, kind, dropped, name, address.to_string())?;
+    Ok(Source { fetched, ..source })
 }
 
 /// Further ahead with each millisecond: a snapshot may be restored a second time, and workers refuse what is older
@@ -224,6 +258,7 @@ fn finish(
         manager,
         begins,
         lock,
+        fetched: Fetched::default(),
     })
 }
 

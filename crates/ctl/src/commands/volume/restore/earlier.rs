@@ -67,7 +67,10 @@ impl Earlier {
         }
         let now_ms = invocation.clock.now_ms();
         let at_ms = args.at.map(|at| at.at_ms(now_ms, Zone::local)).transpose()?;
-        let stored = backups::stored(named, volumes, invocation).await?;
+        let mut stored = backups::stored(named, volumes, invocation).await?;
+        if args.backup.is_none() {
+            stored.backups.retain(|backup| !stored.foreign_ids.contains(&backup.id));
+        }
         let zone = Zone::local_or_utc();
         if let Some(at_ms) = at_ms {
             invocation.printer.say(&format!("--at is {}.", zone.show(at_ms)));

@@ -29,7 +29,12 @@ fn run(parts: &[VolumePart], line: &str) -> (Ran, FakeManager) {
     let script = story(two_copies(), parts)
         .answer(move |_: &ListBackupsRequest| {
             let (part, repository) = ("db/1".into(), "/backups/volumes/db/1".into());
-            Ok(ListBackupsResponse { part, backups: backups.clone(), repository })
+            Ok(ListBackupsResponse {
+                part,
+                backups: backups.clone(),
+                repository,
+                ..Default::default()
+            })
         })
         .answer(|_: &BackUpVolumeRequest| {
             Ok(BackUpVolumeResponse { part: "db/1".into(), ticket: TICKET, partners: Vec::new() })
@@ -80,6 +85,23 @@ fn a_backup_ends_with_its_own_outcome() {
     let backups = Some(PartBackups { last: Some(backup("bb03", 0)), ..Default::default() });
     let (ran, _manager) = run(&[VolumePart { backups, ..part() }], "volume backups -q db");
     has(&ran.err, &["warning: backup bb03", "is missing at /backups/volumes/db/1"]);
+}
+
+#[test]
+fn backup_of_another_cluster_is_restored_only_by_its_id() {
+    for (flags, id) in [(&[][..], "aa01"), (&["--backup", "bb"][..], "bb02")] {
+        let script = story(two_copies(), &[part()]).answer(|_: &ListBackupsRequest| {
+            Ok(ListBackupsResponse {
+                part: "db/1".into(),
+                backups: vec![backup("aa01", 60_000), backup("bb02", 1_000)],
+                foreign_ids: vec!["bb02".into()],
+                ..Default::default()
+            })
+        });
+        let line = [&["volume", "restore", "db"][..], flags].concat();
+        let (ran, _manager) = crate::testing::run(script, &line);
+        has(&ran.err, &["another cluster made these backups", format!("backup {id}").as_str()]);
+    }
 }
 
 #[test]

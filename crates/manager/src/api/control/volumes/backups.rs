@@ -172,7 +172,12 @@ pub async fn list_backups(
         return Err(failed(&reply.error));
     }
     let part = format!("{}/{name}", request.volume);
-    Ok(pb::ListBackupsResponse { part, backups: reply.backups, repository: address })
+    Ok(pb::ListBackupsResponse {
+        part,
+        backups: reply.backups,
+        repository: address,
+        foreign_ids: reply.foreign_backup_ids,
+    })
 }
 
 /// The leader adds the workers' password only for parts that exist, so a repository that 0.3.0 created for a removed
