@@ -8,8 +8,8 @@ mod files;
 mod harness;
 
 mod api;
-mod backup_sets;
 mod backup_keys;
+mod backup_sets;
 mod backups;
 mod certificates;
 mod images;

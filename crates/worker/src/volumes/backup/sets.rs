@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cluster_daemon::{chain, date_ms};
+use cluster_model::volume::backup_hosts::is_same_or_ancestor;
 use cluster_model::volume::backups::Method;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::back_up_part::Work;
@@ -219,7 +220,9 @@ impl Job {
         }
         let mut backups = self.while_wanted(own.snapshots()).await?;
         backups.retain(|it| {
-            it.host == host && !it.is_set_aside && it.method.parse::<Method>().is_ok()
+            is_same_or_ancestor(&it.host, host)
+                && !it.is_set_aside
+                && it.method.parse::<Method>().is_ok()
         });
         for (name, given) in &from.partners {
             if !backups.iter().any(|backup| backup.set.contains(name)) {

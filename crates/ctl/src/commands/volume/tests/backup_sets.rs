@@ -29,7 +29,12 @@ fn restore(arguments: &str) -> (Ran, Vec<String>) {
                 _ => vec![member("bb01", 120_000)],
             };
             let part = format!("{}/1", request.volume);
-            Ok(ListBackupsResponse { part, backups, repository: "/backups".into() })
+            Ok(ListBackupsResponse {
+                part,
+                backups,
+                repository: "/backups".into(),
+                foreign_ids: Vec::new(),
+            })
         })
         .answer(|_: &RestoreVolumeRequest| {
             Ok(RestoreVolumeResponse { part: "db/1".into(), ticket: 9 })
