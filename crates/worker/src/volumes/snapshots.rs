@@ -2,7 +2,7 @@
 //!
 //! *Flow*: [`before_start`] runs when the last container has let go of a part, and notes in the image who has it next.
 //! [`run`] removes what is too much and finds what to report. *Guarantee*: snapshots give way to the writer, except
-//! for the newest one while it holds less than a tenth of the image.
+//! for the one from before the last update while it holds less than a tenth of the image.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ use crate::assignments::{Assignment, copy_from_pb};
 const WATCHING: Duration = Duration::from_secs(1);
 /// How often all are looked after, if nothing happens.
 const KEEPING: Duration = Duration::from_secs(600);
-/// A nearly full image that keeps its newest snapshot is measured again after this multiple of the time that it took.
+/// A nearly full image that keeps its last snapshot is measured again after this multiple of the time that it took.
 const RECHECK_FACTOR: u32 = 20;
 /// Services of one part whose revisions are remembered.
 const WRITERS_MAX: usize = 16;
@@ -40,7 +40,7 @@ struct Kept {
     /// The oldest first.
     notes: Vec<SnapshotNote>,
     for_room: bool,
-    /// The image is nearly full and keeps its newest snapshot, so it is not watched before this time.
+    /// The image is nearly full and keeps its last snapshot, so it is not watched before this time.
     recheck_at: Option<Instant>,
 }
 
@@ -189,15 +189,16 @@ async fn look_after(volumes: &Volumes, copy: PathBuf, part: &pb::SizedPart, need
 
 /// Removes what has had its time, what is too much, and the oldest snapshots while the image is nearly full.
 ///
-/// The newest snapshot is the way back from an update that fills the image, so it goes only if that frees enough space.
-/// Older ones are not measured: blocks that they share with each other count as exclusive to none of them.
+/// The last in [`deletion_order`] is the way back from an update that fills the image, so it goes only if that frees
+/// enough space. The others are not measured: blocks that they share count as exclusive to none of them.
 fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::Result<Kept> {
     if subvolumes.prune_asides(&part.asides, &part.removed_asides)? {
         subvolumes.reclaim()?;
     }
     let numbers = subvolumes.list(Shelf::Snapshots)?;
     let surplus = numbers.len().saturating_sub(part.snapshots as usize);
-    let newest = numbers.last().copied();
+    let numbers = deletion_order(subvolumes, numbers)?;
+    let way_back = numbers.last().copied();
     let (mut for_room, mut recheck_at) = (false, None);
     for (place, number) in numbers.into_iter().enumerate() {
         if needed.contains(&number) {
@@ -207,7 +208,7 @@ fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::R
         if place >= surplus && !stays_tight(subvolumes)? {
             break;
         }
-        if place >= surplus && Some(number) == newest && !frees_enough(subvolumes, number)? {
+        if place >= surplus && Some(number) == way_back && !frees_enough(subvolumes, number)? {
             recheck_at = Some(Instant::now() + begun.elapsed() * RECHECK_FACTOR);
             break;
         }
@@ -224,6 +225,23 @@ fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::R
         subvolumes.reclaim()?;
     }
     Ok(Kept { notes: notes(subvolumes)?, for_room, recheck_at })
+}
+
+/// Takes the snapshots from old to new. If the newest was made when an update was reverted, it has the data that the
+/// failed revision left, so it goes before the snapshot from the start of that update.
+fn deletion_order(subvolumes: &Subvolumes, mut numbers: Vec<u64>) -> io::Result<Vec<u64>> {
+    if let [.., earlier, newest] = numbers.as_mut_slice() {
+        let history = |number: u64| subvolumes.history(&subvolumes.path(Shelf::Snapshots, number));
+        let (update, revert) = (history(*earlier)?.snapshot, history(*newest)?.snapshot);
+        if update.of.service == revert.of.service
+            && update.of.revision < update.before_revision
+            && (revert.of.revision, revert.before_revision)
+                == (update.before_revision, update.of.revision)
+        {
+            std::mem::swap(earlier, newest);
+        }
+    }
+    Ok(numbers)
 }
 
 /// Whether deleting the snapshot would leave even a full image with its reserve. If that is unknown, the writer wins.

@@ -120,6 +120,24 @@ fn newest_snapshot_of_a_full_volume_is_deleted_only_if_that_frees_space() {
     assert_eq!((kept.notes.len(), kept.for_room), (0, true));
 }
 
+#[test]
+fn snapshot_from_before_a_reverted_update_outlasts_that_of_the_revert() {
+    let bench = Bench::new();
+    let part = bench.btrfs(1);
+    for revision in [1, 2, 1] {
+        start(&part, revision, true);
+    }
+    prune(&part, &keeping(1), &[]).expect("pruned");
+    assert_eq!(listed(&part), ["1: 1 to 2 has 1"]);
+
+    // A second attempt is an update of its own, and not a revert of the revert.
+    for revision in [2, 1, 2] {
+        start(&part, revision, true);
+    }
+    prune(&part, &keeping(1), &[]).expect("pruned");
+    assert_eq!(listed(&part), ["5: 1 to 2 has 1"]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn snapshots_make_room_for_the_writer_and_the_managers_hear_why() {
     let bench = Bench::new();
