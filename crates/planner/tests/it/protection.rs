@@ -11,6 +11,7 @@ mod moves;
 mod random;
 mod restores;
 mod withholding;
+mod rollbacks;
 
 use cluster_model::spec::{Mount, MountKind, ServiceSpec};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};

@@ -180,8 +180,11 @@ fn all_parts_go_back_or_none_and_also_after_the_software_has() {
     world.settle_through_waits();
     snapshots(&mut world, 1, &[(1, 2), (2, 1)]);
     snapshots(&mut world, 2, &[(1, 9), (9, 1)]);
-    let parts = going_back(&world).expect("one was reached by that update");
-    assert_eq!(parts, [(world.at("data"), 1)]);
+    let refusal = going_back(&world).expect_err("its snapshot is of an earlier update");
+    assert!(refusal.contains("data/2 has no snapshot"), "{refusal}");
+    (2..=3).for_each(|slot| snapshots(&mut world, slot, &[(1, 2), (2, 1)]));
+    let parts = going_back(&world).expect("all have one");
+    assert_eq!((parts.len(), &parts[0]), (3, &(world.at("data"), 1)));
     let version = world.state.service(DB).expect("there").version;
     world.change(DataChange::RollBack { id: DB, version, to: 1, parts, ticket: 1 }).expect("begun");
     assert!(world.part("data").restore.is_some());

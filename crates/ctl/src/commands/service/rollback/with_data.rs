@@ -61,6 +61,9 @@ pub async fn run(
     )];
     let (zone, now_ms) = (Zone::local_or_utc(), invocation.clock.now_ms());
     costs.extend(plan.parts.into_iter().map(|part| cost(&part.into(), &zone, now_ms)));
+    costs.extend(plan.unchanged_volumes.iter().map(|volume| {
+        format!("Volume {volume} keeps no snapshots and does NOT go back, so it may not match the others.")
+    }));
     args.consent.ask(&mut invocation.printer, &costs)?;
     let taken = client.roll_back_data(RollBackDataRequest { dry_run: false, ..request }).await?;
     let at_ms = invocation.clock.now_ms();

@@ -56,6 +56,7 @@ fn run(parts: &[VolumePart], line: &str) -> (Ran, FakeManager) {
                 revision: 6,
                 parts: vec![part.clone(), part],
                 ticket: TICKET,
+                unchanged_volumes: vec!["uploads".into()],
             })
         });
     crate::testing::run(script, &line.split(' ').collect::<Vec<_>>())

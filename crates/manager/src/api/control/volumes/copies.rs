@@ -6,7 +6,7 @@ use cluster_model::volume::restoring::{ASIDE_MS, AsideCause};
 use cluster_model::{Command, RolloutKind, ServiceId, apply};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::data::group::Groups;
-use cluster_planner::data::{parts_to_take_over, snapshots_to_go_back};
+use cluster_planner::data::{parts_to_take_over, snapshots_to_go_back, volumes_without_snapshots};
 use cluster_wire::{Code, Failure};
 
 use super::{change, node_name, part_at, protection};
@@ -70,6 +70,8 @@ pub async fn roll_back_data(
     let to = to.ok_or_else(|| not_now(format!("service `{name}` has no earlier revision")))?;
     refuse_lost_volumes(&view.state, id, Some(to))?;
     let going = snapshots_to_go_back(&view.state, service, to).map_err(not_now)?;
+    let mut unchanged_volumes = volumes_without_snapshots(&view.state, service, to);
+    unchanged_volumes.retain(|name| going.iter().all(|(at, _)| at.volume != *name));
     let (ticket, at_ms) = (mint(), context.clock.now_ms());
     let parts = going.iter().map(|(at, snapshot)| (at.clone(), snapshot.number)).collect();
     let change = DataChange::RollBack { id, version: request.version, to, parts, ticket };
@@ -96,5 +98,5 @@ pub async fn roll_back_data(
         true => request.version,
         false => context.propose(command).await?.0,
     };
-    Ok(pb::RollBackDataResponse { version, revision: to, parts, ticket })
+    Ok(pb::RollBackDataResponse { version, revision: to, parts, ticket, unchanged_volumes })
 }
