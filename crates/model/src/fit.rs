@@ -51,6 +51,8 @@ pub enum Obstacle {
     VolumeRoom,
     /// The worker cannot use btrfs, which a new part of one of its volumes needs. Only planners check this.
     NoBtrfs,
+    /// The rollback of one of its volumes failed, so its data is of a later revision. Only planners check this.
+    RollbackFailed,
     /// The worker is of an older release, which would not run the task as its spec says.
     Older,
     /// The worker has no router, and the task is for networks.
@@ -82,6 +84,7 @@ impl Obstacle {
             | Obstacle::VolumeMoves
             | Obstacle::VolumeRoom
             | Obstacle::NoBtrfs
+            | Obstacle::RollbackFailed
             | Obstacle::Older
             | Obstacle::NoRouter
             | Obstacle::NoNetworkOwner
@@ -164,7 +167,9 @@ pub fn obstacle(
 
 /// What no leaving task changes: the node's state, and whether it is the right one.
 pub fn fixed(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle> {
-    fixed_in_apply(state, node, seeker).or_else(|| without_btrfs(state, node, seeker))
+    fixed_in_apply(state, node, seeker)
+        .or_else(|| without_btrfs(state, node, seeker))
+        .or_else(|| after_failed_rollback(state, seeker))
 }
 
 /// The part of [`fixed`] that managers of all releases check.
@@ -230,6 +235,16 @@ pub fn without_btrfs(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<O
         && node.description.lacks_btrfs()
         && state.volumes_without_part(node.id, seeker).any(is_needed);
     is_lacking.then_some(Obstacle::NoBtrfs)
+}
+
+/// The task would run an earlier revision on data that failed to go back with it.
+#[inline]
+pub fn after_failed_rollback(state: &State, seeker: Seeker<'_>) -> Option<Obstacle> {
+    let has_failed = seeker.spec.uses_volumes()
+        && state.parts_for(seeker).any(|(.., part)| {
+            state.failed_rollback(part).is_some_and(|service| service.id == seeker.service)
+        });
+    has_failed.then_some(Obstacle::RollbackFailed)
 }
 
 /// A network that the task names has no addresses but those that users chose, so that each task counts.

@@ -55,6 +55,16 @@ impl State {
         parts.find(|(.., part)| part.is_closed() || is_left(part)).map(|(volume, ..)| volume)
     }
 
+    /// The service that went back to an earlier revision while the part failed to, and still has the later data.
+    ///
+    /// That lasts until a restore succeeds, or until the user chooses the newest revision or creates another one.
+    pub fn failed_rollback(&self, part: &Part) -> Option<&Service> {
+        let service = self.service(part.rolled_back?)?;
+        let has_failed = part.restore.is_none() && part.restored.as_ref()?.error.is_some();
+        let is_older = service.revisions.keys().any(|revision| *revision > service.revision);
+        (has_failed && is_older && !service.removed).then_some(service)
+    }
+
     /// The volumes of which the task would create a new part if it ran on the node.
     pub(crate) fn volumes_without_part<'a>(
         &'a self,

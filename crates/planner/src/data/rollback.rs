@@ -61,6 +61,16 @@ pub fn volumes_without_snapshots(state: &State, service: &Service, to: u32) -> V
     written.into_iter().filter(keeps_none).map(str::to_owned).collect()
 }
 
+/// What the user can do while the service waits after [`State::failed_rollback`].
+pub fn failed_rollback_remedy(service: &Service) -> String {
+    let (name, to) = (&service.spec.name, service.revision);
+    format!(
+        "try again with `clusterctl service rollback --with-data --to {to} {name}`, restore other data with \
+         `clusterctl volume restore`, or run revision {to} on the present data with `clusterctl service \
+         restart {name}`"
+    )
+}
+
 fn written_volumes(spec: &TaskSpec) -> BTreeSet<&str> {
     spec.volumes().filter(|name| spec.writes_volume(name)).collect()
 }

@@ -142,6 +142,9 @@ fn one(
             "run `clusterctl doctor` on {node} to see what btrfs needs there, and then restart its worker; or turn \
              off the volume's snapshots and second copy"
         ),
+        Obstacle::RollbackFailed => {
+            crate::data::failed_rollback_remedy(view.service(view.service_named(service)?)?)
+        }
         Obstacle::VolumeRoom => {
             format!("free room on the disk of {node}, or make the volume smaller")
         }

@@ -64,6 +64,7 @@ impl<'a> Candidate<'a> {
     /// What beside CPU, memory and constraints speaks against the node.
     pub fn extras(&self, state: &State, seeker: Seeker<'_>) -> Option<Obstacle> {
         let full = fit::without_btrfs(state, self.node, seeker)
+            .or_else(|| fit::after_failed_rollback(state, seeker))
             .or_else(|| fit::without_place(state, self.node.id, seeker));
         if full.is_some() || !fit::has_extras(seeker.spec) {
             return full;

@@ -79,7 +79,7 @@ mod tests {
         let tally = Tally::of(&state, Seeker { service: task.service, spec, task }, &[]);
         use Obstacle::*;
         for (wait, obstacles) in [
-            (Wait::Volume, &[Volume, VolumeMoves, VolumeRoom, NoBtrfs][..]),
+            (Wait::Volume, &[Volume, VolumeMoves, VolumeRoom, NoBtrfs, RollbackFailed][..]),
             (Wait::Resources, &[Cpu, Memory, Generic(0), Promised, NetworkFull]),
             (
                 Wait::Placement,

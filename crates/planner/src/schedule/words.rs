@@ -224,6 +224,9 @@ impl<'a> Tally<'a> {
             }
             Obstacle::VolumeRoom => format!("{has} no room on the disk for its volume"),
             Obstacle::NoBtrfs => "cannot use btrfs, which its volume needs".to_owned(),
+            Obstacle::RollbackFailed => {
+                format!("{has} data of a later revision, because the rollback of its volume failed")
+            }
             Obstacle::Older => format!(
                 "{} an older release, which does not know all options of this container",
                 many("runs", "run")

@@ -209,7 +209,8 @@ pub fn progress(
                 Error::refused(format!("{shown} is not restored")).cause(ended.error.clone());
             Err(match part.restoring {
                 true => failed.hint("it has no other data, so the managers try again"),
-                false => failed,
+                false if part.rollback_remedy.is_empty() => failed,
+                false => failed.hint(format!("its tasks wait; {}", part.rollback_remedy)),
             })
         }
         None if !part.restoring => {

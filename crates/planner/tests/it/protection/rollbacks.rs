@@ -3,6 +3,7 @@
 use cluster_model::RolloutState;
 use cluster_model::volume::restoring::Snapshot;
 use cluster_planner::data::{snapshots_to_go_back, volumes_without_snapshots};
+use cluster_planner::explain;
 
 use super::*;
 use crate::world::CRASH;
@@ -63,4 +64,43 @@ fn volume_that_keeps_no_snapshots_stays_once_the_software_is_back_and_is_named()
     assert_eq!(going_back(&world), Ok(vec![(world.at("data"), 1)]));
     let service = world.state.service(DB).expect("there");
     assert_eq!(volumes_without_snapshots(&world.state, service, 1), ["log"]);
+}
+
+/// Rolls both volumes back. The restore of `log` ends with `error`.
+fn roll_back_data(world: &mut World, ticket: u64, error: Option<&str>) {
+    let parts = going_back(world).expect("both have a snapshot");
+    let version = world.state.service(DB).expect("there").version;
+    world.change(DataChange::RollBack { id: DB, version, to: 1, parts, ticket }).expect("begun");
+    world.protect(1);
+    world.finish("data", None);
+    world.finish("log", error);
+    world.protect(5);
+}
+
+fn after_failed_rollback() -> World {
+    let mut world = paused(3);
+    report_snapshots(&mut world, "log");
+    roll_back_data(&mut world, 10, Some("no space left"));
+    world
+}
+
+#[test]
+fn old_revision_waits_after_a_failed_rollback_until_a_retry_succeeds() {
+    let mut world = after_failed_rollback();
+    let waiting = world.holder(DB, 1);
+    assert_eq!((waiting.node, world.serving(DB, 1)), (None, 1));
+    let said = explain::task(&world.state, waiting.id, world.now_ms);
+    assert!(said.verdict.contains("the rollback of its volume failed"), "{said:?}");
+    assert!(said.remedies.iter().any(|it| it.contains("--with-data --to 1 db")), "{said:?}");
+
+    roll_back_data(&mut world, 20, None);
+    assert_eq!(world.serving(DB, 1), 2);
+}
+
+#[test]
+fn new_revision_gets_the_data_that_failed_to_go_back() {
+    let mut world = after_failed_rollback();
+    world.set_image(DB, "db:3");
+    world.settle_through_waits();
+    assert_eq!(world.serving(DB, 3), 2);
 }

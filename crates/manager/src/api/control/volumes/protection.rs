@@ -7,7 +7,7 @@ use cluster_model::volume::protection::{BTRFS_SIZE_MIN, Form};
 use cluster_model::volume::restoring::{Aside, Snapshot};
 use cluster_model::volume::{Outcome, Part, Volume, VolumeSpec};
 use cluster_pb::control::v1 as pb;
-use cluster_planner::data::{backups, why_no_second_copy};
+use cluster_planner::data::{backups, failed_rollback_remedy, why_no_second_copy};
 use cluster_wire::{Code, Failure};
 
 use super::node_name;
@@ -39,6 +39,10 @@ pub(super) fn shown(
         backups: (backups != pb::PartBackups::default()).then_some(backups),
         restoring: part.restore.is_some(),
         restored: part.restored.as_ref().map(outcome),
+        rollback_remedy: state
+            .failed_rollback(part)
+            .map(failed_rollback_remedy)
+            .unwrap_or_default(),
         awaits_finish: part.transfer.as_ref().is_some_and(|transfer| transfer.awaits_finish),
         lost: part.lost,
         ..pb::VolumePart::default()
