@@ -143,6 +143,9 @@ pub struct Part {
     /// that revision has it and none of them waits any more.
     #[serde(default, skip_serializing_if = "unset")]
     pub rolled_back: Option<ServiceId>,
+    /// A target that the cluster has left and that has backups of this part. It is empty if none is known.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub former_backup_target: String,
 }
 
 /// How a piece of work ended.
@@ -217,6 +220,7 @@ impl Part {
             restored: None,
             lost: false,
             rolled_back: None,
+            former_backup_target: String::new(),
         }
     }
 

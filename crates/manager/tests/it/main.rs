@@ -10,6 +10,7 @@ mod harness;
 mod api;
 mod backup_keys;
 mod backup_sets;
+mod backup_targets;
 mod backups;
 mod certificates;
 mod images;

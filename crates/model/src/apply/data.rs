@@ -40,6 +40,7 @@ impl Step<'_> {
             DataChange::Settings { backup_to, backup_credentials, second_copy, key } => {
                 self.set_data_settings(backup_to, backup_credentials, *second_copy, key)?;
             }
+            DataChange::RememberBackupTarget => self.remember_target(),
             DataChange::StateBackedUp { target, error } => {
                 self.state.edit_data_settings(|settings| {
                     if settings.backup_to == *target {

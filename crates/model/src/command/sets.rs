@@ -82,6 +82,7 @@ impl Command {
             | Command::ResetPart { .. }
             | Command::MovePart { .. }
             | Command::RecordVolumes { .. } => OF_0_2,
+            Command::ChangeData { change: DataChange::RememberBackupTarget, .. } => OF_0_4,
             Command::ChangeUsers(_) => 5,
             Command::QueueChange { .. } | Command::WithdrawChanges { .. } => OF_QUEUES,
             Command::ChangeCertificates(

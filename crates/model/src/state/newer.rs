@@ -137,7 +137,10 @@ impl State {
         }
         let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
         let needs_newest = |part: &crate::volume::Part| {
-            part.replacement.is_some() || !part.removed_asides.is_empty() || part.uses_backup_sets()
+            part.replacement.is_some()
+                || !part.removed_asides.is_empty()
+                || part.uses_backup_sets()
+                || !part.former_backup_target.is_empty()
         };
         if parts.any(needs_newest) || self.certificates().has_rotated_ca() {
             FORMAT

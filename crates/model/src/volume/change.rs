@@ -20,6 +20,8 @@ pub enum DataChange {
         second_copy: Option<bool>,
         key: Secret,
     },
+    /// Precedes a change of the backup target, which forgets all backups: each part that has one records the target.
+    RememberBackupTarget,
     /// The leader has stored the state at this target, or failed to.
     StateBackedUp { target: String, error: Option<String> },
     /// Workers no longer receive the backup key; see [`super::protection::DataSettings::separate_passwords`].

@@ -27,6 +27,12 @@ fn next_for_data(state: &State, part: &Part) -> Option<&'static str> {
         _ if part.lost && !part.asides.is_empty() => {
             "`clusterctl volume restore` brings back what was set aside"
         }
+        _ if part.lost && !part.former_backup_target.is_empty() => {
+            "`clusterctl cluster info` names the earlier target that has its backups"
+        }
+        _ if part.lost && !state.data_settings().backup_to.is_empty() => {
+            "`clusterctl volume backups` lists any backups; otherwise `clusterctl volume reset` begins anew"
+        }
         _ if part.lost => "`clusterctl volume reset` begins anew",
         _ => return None,
     })

@@ -62,6 +62,18 @@ impl Step<'_> {
         Ok(())
     }
 
+    pub(super) fn remember_target(&mut self) {
+        let target = self.state.data_settings().backup_to.clone();
+        let names: Vec<String> = self.state.volumes().map(|(name, _)| name.to_owned()).collect();
+        for name in names {
+            self.edit_parts(&name, |part: &mut Part| {
+                if part.backups.last.is_some() {
+                    part.former_backup_target.clone_from(&target);
+                }
+            });
+        }
+    }
+
     /// Backups go to another target from now on, which has none of them yet.
     pub(super) fn leave_target(&mut self, next: &str) -> Result<(), Refusal> {
         let scheduled = self.state.volumes().find(|(_, it)| it.spec.protection.backup_every_ms > 0);

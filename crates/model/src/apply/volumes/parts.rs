@@ -167,6 +167,7 @@ impl Step<'_> {
         let elsewhere = |node: NodeId| node != kept.home;
         let can_come_back = kept.lost
             || kept.backups.last.is_some()
+            || !kept.former_backup_target.is_empty()
             // The state knows none of those at an earlier target, or from after the snapshot that it was recovered from.
             || kept.written && volume.spec.protection.backup_every_ms > 0
             || kept.second.as_ref().is_some_and(|second| second.is_whole())

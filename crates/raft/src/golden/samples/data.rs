@@ -181,6 +181,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             part(1, PartChange::Shipped { ticket: 2, state, trouble: None, home_failed: true }),
         ),
         ("data-call-off", part(1, PartChange::CallOffTakeover { order: ORDER })),
+        ("data-remember-target", data(DataChange::RememberBackupTarget)),
         ("data-drop-aside", part(1, PartChange::DropAside { number: 3 })),
         ("data-remove-aside", part(1, PartChange::RemoveAside { number: 3 })),
         ("data-verify", part(1, PartChange::BeginRun { run: run(Work::Verify), after: Some(3) })),

@@ -82,10 +82,29 @@ pub async fn update_data_settings(
     }
     let second_copy = volume_copies.map(|copies| copies == 2);
     let key = Secret::new(ids::request_id() + &ids::request_id());
+    if let Some(next) = &backup_to {
+        Box::pin(remember_target(context, next)).await?;
+    }
     change(context, DataChange::Settings { backup_to, backup_credentials, second_copy, key })
         .await?;
     tracing::info!("settings for the data of volumes changed");
     Ok(pb::UpdateDataSettingsResponse {})
+}
+
+/// Records which parts have backups at the present target, so that they do not start empty after the loss of their node.
+async fn remember_target(context: &Context, next: &str) -> Result<(), Failure> {
+    let state = context.read(false).await?.state;
+    let has_backups = state
+        .volumes()
+        .any(|(_, volume)| volume.parts.values().any(|part| part.backups.last.is_some()));
+    if !has_backups || state.data_settings().backup_to == next {
+        return Ok(());
+    }
+    match change(context, DataChange::RememberBackupTarget).await {
+        // The target can also be changed while a manager still runs 0.3.0.
+        Err(failure) if failure.code == Code::NotUnderstood => Ok(()),
+        other => other,
+    }
 }
 
 /// Refuses now what restic would be refused at the first backup. What `apply` refuses is left to it.

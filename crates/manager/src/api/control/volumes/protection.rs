@@ -37,6 +37,7 @@ pub(super) fn shown(
         snapshots: part.snapshots.iter().map(snapshot).collect(),
         set_aside: part.asides.iter().map(|it| aside(state, it)).collect(),
         backups: (backups != pb::PartBackups::default()).then_some(backups),
+        former_backup_target: part.former_backup_target.clone(),
         restoring: part.restore.is_some(),
         restored: part.restored.as_ref().map(outcome),
         rollback_remedy: state
