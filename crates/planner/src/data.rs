@@ -24,7 +24,7 @@ pub use copies::why_none as why_no_second_copy;
 use group::Groups;
 pub use restores::node_for as node_for_restore;
 pub use rollback::{failed_rollback_remedy, snapshots_to_go_back, volumes_without_snapshots};
-pub use takeovers::{called_off as called_off_takeovers, parts_to_take_over};
+pub use takeovers::{called_off as called_off_takeovers, parts_to_take_over, uncopied_companions};
 
 /// In one plan; the next one has the rest.
 const CHANGES_MAX: usize = 64;

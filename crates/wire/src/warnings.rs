@@ -1,6 +1,8 @@
 //! Data that is less safe than its volume asks for, read from a manager's answers: `cluster info` warns of it, and the
 //! leader sends alerts about the same.
 
+mod remedies;
+
 use cluster_pb::control::v1::{GetDataSettingsResponse, Volume, VolumePart, WorkOutcome};
 
 use crate::time::{age, ago};
@@ -28,7 +30,10 @@ pub fn of_settings(
     }
     (at_ms > 0 && now_ms.saturating_sub(at_ms) > STATE_OVERDUE_MS).then(|| {
         let last = ago(at_ms, now_ms);
-        format!("the backup of the cluster's state is overdue: the last one is from {last}")
+        format!(
+            "the backup of the cluster's state is overdue: the last one is from {last}; \
+             `clusterctl cluster snapshot save FILE` saves the state meanwhile"
+        )
     })
 }
 
@@ -54,7 +59,9 @@ pub fn of_part(volume: &Volume, part: &VolumePart, now_ms: u64) -> Vec<String> {
             volume.name
         )];
     }
-    let all = of_copies(&shown, part).into_iter().chain(of_backups(part, now_ms));
+    let waits = [remedies::failed_rollback(part), remedies::blocked_takeover(part)];
+    let all = waits.into_iter().chain([of_copies(volume, &shown, part)]).flatten();
+    let all = all.chain(of_backups(&shown, part, now_ms));
     all.map(|warning| format!("volume {shown}: {warning}")).collect()
 }
 
@@ -62,7 +69,7 @@ fn given(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-fn of_copies(shown: &str, part: &VolumePart) -> Option<String> {
+fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Option<String> {
     let whole = part.second.as_ref().filter(|second| second.state != "filling");
     if part.lost && !part.restoring && !whole.is_some_and(|second| second.takes_over) {
         let way = match (whole, part.backups.as_ref().and_then(|backups| backups.last.as_ref())) {
@@ -72,13 +79,14 @@ fn of_copies(shown: &str, part: &VolumePart) -> Option<String> {
             (None, Some(_)) => {
                 format!("`clusterctl volume restore {shown}` brings back its newest backup")
             }
-            (None, None) => format!("`clusterctl volume reset {shown}` lets it begin empty"),
+            (None, None) => remedies::without_known_backup(volume, shown, part),
         };
         return Some(format!("is lost with its node, and its tasks wait; {way}"));
     }
     if let Some(why) = given(&part.trouble).filter(|_| part.converting) {
         return Some(format!(
-            "is not converted to btrfs, so it has no snapshots or second copy: {why}"
+            "is not converted to btrfs, so it has no snapshots or second copy: {why}; this is tried again, \
+             and `clusterctl volume move {shown} NODE` takes it to another node"
         ));
     }
     let Some(second) = &part.second else {
@@ -103,18 +111,20 @@ fn of_copies(shown: &str, part: &VolumePart) -> Option<String> {
             };
             Some(format!("its second copy on {node} is late{old}{why}{way}"))
         }
-        "filling" if part.node_down => {
-            Some(format!("its home is down, and its second copy on {node} is not whole"))
-        }
-        "filling" if !why.is_empty() => {
-            Some(format!("its second copy on {node} is not whole{why}"))
-        }
+        "filling" if part.node_down => Some(format!(
+            "its home is down, and its second copy on {node} is not whole; wait for the home, or switch \
+                 it off and restore a backup with `clusterctl volume restore {shown} --home-is-off`"
+        )),
+        "filling" if !why.is_empty() => Some(format!(
+            "its second copy on {node} is not whole{why}; see `clusterctl node inspect {node}`, or move the \
+                 copy with `clusterctl node drain {node}`"
+        )),
         _ if second.node_down => Some(format!("its second copy on {node} gets no data{why}")),
         _ => None,
     }
 }
 
-fn of_backups(part: &VolumePart, now_ms: u64) -> Vec<String> {
+fn of_backups(shown: &str, part: &VolumePart, now_ms: u64) -> Vec<String> {
     let failed = |what: &str, outcome: Option<&WorkOutcome>| {
         let WorkOutcome { at_ms, error, .. } = outcome?;
         Some(format!("{what} failed {}: {}", ago(*at_ms, now_ms), given(error)?))
@@ -127,11 +137,19 @@ fn of_backups(part: &VolumePart, now_ms: u64) -> Vec<String> {
         None => "its backup is overdue: there is none yet".to_owned(),
     });
     let all = [
-        overdue,
+        overdue.map(|text| format!("{text}; `clusterctl volume backup {shown}` makes one now")),
         failed("its last backup", backup.backed_up.as_ref()),
         failed("the last check of its backups", backup.checked.as_ref()),
         // It is tried again, and tasks wait.
-        failed("its restore", part.restored.as_ref().filter(|_| part.restoring)),
+        failed("its restore", part.restored.as_ref().filter(|_| part.restoring)).map(|text| {
+            format!(
+                "{text}; to try other data, choose from `clusterctl volume backups {shown}` and run \
+                 `clusterctl volume restore {shown} --backup ID`"
+            )
+        }),
     ];
     all.into_iter().flatten().collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,16 +1,17 @@
 //! When second copies take over: the home is down, no storm is on, they are current, and its containers have surely
 //! ended.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use cluster_model::State;
 use cluster_model::event::{Event, Happened, Kind};
 use cluster_model::mutants::{Mutant, is};
-use cluster_model::volume::Part;
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::copies::{Cause, CopyState, LEASE_OVER_MS, Takeover};
+use cluster_model::volume::{Part, PartName};
 
-use super::group::Group;
+use super::group::{Group, Groups};
 use super::{Plan, find};
 use crate::storm::Storms;
 
@@ -31,6 +32,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, storms: &impl Deref<Targe
     if cause == Cause::Down && (is_held || group.waits_for_home(&state) && !failed.lost) {
         return;
     }
+    // Users learn of a group that cannot take over from `uncopied_companions` and the states of its copies.
     if let Ok(parts) = parts_to_take_over(&state, group, failed) {
         plan.add(DataChange::OrderTakeover { parts, cause, accepts_loss: false });
     }
@@ -53,6 +55,27 @@ pub fn parts_to_take_over(
         )),
     });
     checked.collect()
+}
+
+/// For each part with a second copy that can never take over: the parts of its tasks whose volumes ask for no copy.
+pub fn uncopied_companions(state: &State) -> BTreeMap<(String, PartName), Vec<String>> {
+    let mut found = BTreeMap::new();
+    if !state.has_had_protection() {
+        return found;
+    }
+    for group in Groups::of(state).all() {
+        let parts = group.parts.iter().filter_map(|at| Some((at, find(state, at)?)));
+        let (copied, others): (Vec<_>, Vec<_>) =
+            parts.partition(|(_, (volume, _))| volume.spec.protection.second_copy);
+        for (at, (_, part)) in copied.iter().filter(|(_, (_, part))| part.second.is_some()) {
+            let beside = others.iter().filter(|(_, (_, other))| other.home == part.home);
+            let names: Vec<String> = beside.map(|(other, _)| other.to_string()).collect();
+            if !names.is_empty() {
+                found.insert((at.volume.clone(), at.part), names);
+            }
+        }
+    }
+    found
 }
 
 /// Events for the takeovers that were under way in `before` and have since ended without a change of the home.

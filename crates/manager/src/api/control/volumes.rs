@@ -39,7 +39,8 @@ pub async fn list_volumes(
         false => BTreeMap::new(),
     };
     let now_ms = context.clock.now_ms();
-    let shown = |(name, volume)| shown(state, name, volume, &measured, now_ms);
+    let uncopied = cluster_planner::data::uncopied_companions(state);
+    let shown = |(name, volume)| shown(state, name, volume, &measured, &uncopied, now_ms);
     let mut volumes: Vec<pb::Volume> = state.volumes().map(shown).collect();
     volumes.extend(plain(state));
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -314,6 +315,7 @@ fn shown(
     name: &str,
     volume: &Volume,
     measured: &Measured,
+    uncopied: &BTreeMap<(String, PartName), Vec<String>>,
     now_ms: u64,
 ) -> pb::Volume {
     let measure =
@@ -326,6 +328,7 @@ fn shown(
         size_bytes: measure(part, kept).map_or(0, |part| part.size_bytes),
         lacks_room: measure(part, kept).map(|part| part.lacks_room.clone()).unwrap_or_default(),
         name: part_name(state, *part),
+        uncopied_companions: uncopied.get(&(name.to_owned(), *part)).cloned().unwrap_or_default(),
         node: if kept.lost { String::new() } else { node_name(state, kept.home) },
         tasks: u32::try_from(kept.tasks.len()).unwrap_or(u32::MAX),
         moves_to: match &kept.transfer {

@@ -56,6 +56,20 @@ fn copies_of_one_task_share_a_node_in_another_zone() {
 }
 
 #[test]
+fn copy_that_cannot_take_over_alone_is_found_while_its_home_is_up() {
+    use cluster_planner::data::uncopied_companions;
+
+    assert!(uncopied_companions(&copied_world(3, &["data", "log"]).state).is_empty());
+    let mut world = World::with_nodes(3);
+    world.protected_volume("data", copied());
+    world.protected_volume("log", Protection::default());
+    world.create(DB.0, database(1, &["data", "log"]));
+    world.protect(2);
+    let found: Vec<_> = uncopied_companions(&world.state).into_iter().collect();
+    assert_eq!(found, [(("data".to_owned(), FIRST), vec!["log/1".to_owned()])]);
+}
+
+#[test]
 fn a_copy_takes_over_after_both_waits_and_the_old_home_follows_it() {
     let mut world = copied_world(4, &["data"]);
     let (other, epoch) = (world.second("data").node, world.part("data").epoch);

@@ -1,0 +1,57 @@
+//! Warnings about data name a command that resolves them.
+
+use cluster_pb::control::v1::{PartBackups, SecondCopy, SetAside};
+use cluster_pb::types::v1::{VolumeProtection, VolumeSpec};
+
+use super::*;
+
+fn warnings(backup_every_ms: u64, part: VolumePart) -> String {
+    let protection = Some(VolumeProtection { backup_every_ms, ..Default::default() });
+    let spec = Some(VolumeSpec { protection, ..Default::default() });
+    let volume = Volume { name: "db".into(), spec, ..Default::default() };
+    of_part(&volume, &VolumePart { name: "1".into(), ..part }, 0).join("\n")
+}
+
+fn with_second(state: &str, trouble: &str) -> VolumePart {
+    let (node, state, trouble) = ("w2".to_owned(), state.to_owned(), trouble.to_owned());
+    let second = Some(SecondCopy { node, state, trouble, ..Default::default() });
+    VolumePart { second, ..Default::default() }
+}
+
+#[test]
+fn lost_part_is_offered_its_remaining_data_before_a_reset() {
+    let lost = || VolumePart { lost: true, ..Default::default() };
+    let set_aside = vec![SetAside { number: 7, ..Default::default() }];
+    let former_backup_target = "/old".to_owned();
+    for (text, command) in [
+        (warnings(0, VolumePart { set_aside, ..lost() }), "volume restore db/1~7"),
+        (warnings(1000, lost()), "volume backups db/1"),
+        (warnings(0, VolumePart { former_backup_target, ..lost() }), "--backup-to /old"),
+    ] {
+        let (before, _) = text.split_once("volume reset db/1").expect("the last resort");
+        assert!(before.contains(command), "{text}");
+    }
+}
+
+#[test]
+fn warnings_about_a_part_name_a_command() {
+    let empty = VolumePart::default;
+    let restored = || Some(WorkOutcome { error: "no space".into(), ..Default::default() });
+    let backups = Some(PartBackups { overdue: true, ..Default::default() });
+    let rollback_remedy = "`try again`".to_owned();
+    let blocked =
+        || VolumePart { uncopied_companions: vec!["log/1".into()], ..with_second("current", "") };
+    for (part, command) in [
+        (VolumePart { node_down: true, ..with_second("filling", "") }, "db/1 --home-is-off`"),
+        (with_second("filling", "no space"), "node drain w2`"),
+        (VolumePart { converting: true, trouble: "full".into(), ..empty() }, "move db/1 NODE`"),
+        (VolumePart { backups, ..empty() }, "volume backup db/1`"),
+        (VolumePart { restoring: true, restored: restored(), ..empty() }, "db/1 --backup ID`"),
+        (VolumePart { rollback_remedy, restored: restored(), ..empty() }, "no space; `try again`"),
+        (blocked(), "volume update log --copies 2`"),
+        (VolumePart { node_down: true, ..blocked() }, "restore log/1 --home-is-off --node w2`"),
+    ] {
+        let text = warnings(0, part);
+        assert!(text.contains(command), "{text}");
+    }
+}
