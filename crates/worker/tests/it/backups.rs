@@ -329,7 +329,7 @@ fn backup_and_verify_report_files_that_would_not_fit_the_volume() {
             assert!(cp.status().unwrap().success());
         }
         let made = backups.run(backups.backup(1, stored(1, BTRFS))).await;
-        assert!(made.backup.is_some() && made.error.contains("--size 184M"), "{made:?}");
+        assert!(made.backup.is_some() && made.error.contains("--size 184M db`"), "{made:?}");
         let verify =
             pb::BackUpPart { work: Work::Verify.into(), ..backups.backup(2, stored(1, BTRFS)) };
         let error = backups.run(verify).await.error;

@@ -51,11 +51,12 @@ impl Job {
             blocking(move || need_room(&root, &name, backup.bytes)).await?;
             let reading = Box::pin(repository.restore(&backup.id, &scratch));
             self.while_wanted(mark_on_damage(&repository, item, reading)).await?;
-            let Some(limit) = volume_size(item) else { return Ok(()) };
+            let Some(limit) = volume_capacity(item) else { return Ok(()) };
             let files = scratch.join(cluster_restic::FOLDER);
             let needed = blocking(move || Ok(source::size(&files).without_holes)).await?;
             if needed > limit {
-                return Err(format!("{} is intact, but {}", backup.id, larger_size_advice(needed)));
+                let advice = larger_size_advice(item.from.as_ref(), needed);
+                return Err(format!("{} is intact, but {advice}", backup.id));
             }
             Ok(())
         };
@@ -70,19 +71,28 @@ impl Job {
     }
 }
 
-/// Returns `None` for a volume without a size.
-pub fn volume_size(item: &pb::BackUpPart) -> Option<u64> {
-    item.from.as_ref().map(|from| from.size_bytes).filter(|bytes| *bytes > 0)
+/// Estimates how many bytes of files a new image of the volume holds. Returns `None` for a volume without a size.
+pub fn volume_capacity(item: &pb::BackUpPart) -> Option<u64> {
+    let from = item.from.as_ref().filter(|from| from.size_bytes > 0)?;
+    let size = from.size_bytes;
+    let overhead = match from.btrfs {
+        true => size / 64 + (16 << 20),
+        // The journal and the inode tables take a larger share of a small ext4.
+        false => (size / 8 + (3 << 20)).min(size / 32 + (56 << 20)),
+    };
+    Some(size.saturating_sub(overhead))
 }
 
 /// Explains a backup whose restored files take `bytes`, which is more than the volume holds.
-pub fn larger_size_advice(bytes: u64) -> String {
+pub fn larger_size_advice(stored: Option<&pb::StoredCopy>, bytes: u64) -> String {
+    let copy = stored.and_then(|stored| stored.copy.as_ref());
+    let volume = copy.map_or("VOLUME", |copy| copy.volume.as_str());
     let needed = bytes.div_ceil(1 << 20);
     // The file system takes a part of the size for itself.
     let size = needed + needed / 4 + 16;
     format!(
         "its files take up to {needed} MiB when restored, which the volume cannot hold; enlarge it with \
-         `clusterctl volume update --size {size}M`"
+         `clusterctl volume update --size {size}M {volume}`"
     )
 }
 
@@ -101,4 +111,22 @@ pub fn need_room(folder: &Path, node: &str, bytes: u64) -> io::Result<()> {
     Err(io::Error::other(format!(
         "it needs {needed} MiB on the disk of {node}, where {free} MiB are free"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capacity_is_a_little_below_the_free_space_of_a_new_image() {
+        // The size, and what `df` shows as available in the empty file system, in MiB.
+        let ext4 = [(64, 54), (256, 226), (2048, 1930), (10240, 9940)].map(|it| (false, it));
+        let btrfs = [(128, 115), (1024, 1011), (10240, 10227)].map(|it| (true, it));
+        for (btrfs, (size, free)) in ext4.into_iter().chain(btrfs) {
+            let from = Some(pb::StoredCopy { copy: None, size_bytes: size << 20, btrfs });
+            let item = pb::BackUpPart { from, ..Default::default() };
+            let capacity = volume_capacity(&item).expect("it has a size") >> 20;
+            assert!((free * 9 / 10..=free).contains(&capacity), "{capacity} of {size} MiB");
+        }
+    }
 }

@@ -12,7 +12,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_restic::{Error, Keep, Label, Repository, Snapshot};
 use futures::FutureExt as _;
 
-use super::checking::{larger_size_advice, volume_size};
+use super::checking::{larger_size_advice, volume_capacity};
 use super::sets::Member;
 use super::source::Size;
 use super::{Failure, Job, blocking, command, damage, repository, source};
@@ -106,7 +106,7 @@ impl Job {
         *made = Some(Backup { id, bytes: size.bytes, method: name, ..Backup::default() });
         let forgotten = self.while_wanted(apply_retention(&repository, host, item, &earlier)).await;
         forgotten.map_err(|why| format!("the backup was made, but older ones stay: {why}"))?;
-        let Some(limit) = volume_size(item).filter(|_| method != Method::Dump) else {
+        let Some(limit) = volume_capacity(item).filter(|_| method != Method::Dump) else {
             return Ok(());
         };
         // Managers repeat a failed backup every few minutes, so only the first one that is too large reports it.
@@ -117,7 +117,8 @@ impl Job {
         let has_holes = self.while_wanted(repository.restores_holes()).await?;
         let needed = if has_holes { size.without_holes } else { size.bytes };
         if needed > limit {
-            return Err(format!("the backup was made, but {}", larger_size_advice(needed)));
+            let advice = larger_size_advice(item.from.as_ref(), needed);
+            return Err(format!("the backup was made, but {advice}"));
         }
         Ok(())
     }

@@ -73,7 +73,7 @@ impl Job {
         let restoring =
             Box::pin(repository.restore(&backup.id, &target)).map(|restored| match restored {
                 Err(error @ Error::Full { .. }) if form.size_bytes > 0 => {
-                    Err(format!("{error}; {}", larger_size_advice(bytes)))
+                    Err(format!("{error}; {}", larger_size_advice(item.to.as_ref(), bytes)))
                 }
                 other => other.map_err(Reason::reason),
             });
