@@ -59,8 +59,9 @@ pub(super) fn run(args: StopArgs) -> anyhow::Result<()> {
     }
     let _lock = match DataDirLock::acquire(data.root()) {
         Err(LockError::InUse { .. }) => bail!(
-            "a worker runs on {} and would start the containers again: stop it first, with `systemctl \
-             stop cluster-worker`",
+            "a worker runs on {} and would start the containers again: use `systemctl stop \
+             cluster-containers` instead; without systemd, first stop the worker with SIGUSR1, so that it \
+             sends the last changes to second copies",
             data.root().display()
         ),
         locked => locked?,

@@ -112,7 +112,8 @@ async fn each_container_gets_its_own_signal_and_time() {
     early.args(command.get_args());
     early.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let (code, said) = stop(early).await;
-    assert!(code == Some(1) && said.contains("systemctl stop cluster-worker"), "{said}");
+    assert!(code == Some(1) && said.contains("systemctl stop cluster-containers"), "{said}");
+    assert!(said.contains("SIGUSR1"), "{said}");
     drop(lock);
 
     let (code, said) = stop(command).await;
