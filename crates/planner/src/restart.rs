@@ -2,7 +2,7 @@
 //!
 //! Restart: the task ended by itself, its policy decides and counts. If it failed during an update
 //! that goes no further, its slot returns to the revision before, provided that the restart
-//! condition asks for a successor at all.
+//! condition asks for a successor at all, or that the update stopped a running task for it.
 //!
 //! Reschedule: its node was lost, which is not its failure and costs no attempt.
 //!
@@ -111,7 +111,8 @@ fn succeed(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mut Steps
     } else if new.beside.is_none()
         && rollout::goes_back(view, last)
         // A one-shot program, such as a migration, must not be followed by its previous release.
-        && policy(view, last).is_some_and(|policy| attempts::meets_condition(policy, last, job))
+        && (policy(view, last).is_some_and(|policy| attempts::meets_condition(policy, last, job))
+            || failed_in_place_of_server(slot, last))
     {
         new.reason = Reason::Update;
         new.restarts = 0;
@@ -153,6 +154,17 @@ fn succeed(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mut Steps
         steps.wake_at(new.not_before_ms);
     }
     steps.create(revision, new);
+}
+
+/// Whether the task failed after the update had stopped its predecessor. A one-shot program would have ended by itself.
+fn failed_in_place_of_server(slot: &Slot<'_>, last: &Task) -> bool {
+    let earlier = slot.tasks().filter(|task| task.revision != last.revision && task.has_started());
+    let was_stopped = |task: &Task| {
+        let has_ended_itself = matches!(task.status.state, Observed::Complete | Observed::Failed);
+        !task.is_wanted() && task.reason == Reason::Update && !has_ended_itself
+    };
+    last.status.state != Observed::Complete
+        && earlier.max_by_key(|task| age(task)).is_some_and(was_stopped)
 }
 
 /// The task's own policy allows no more, but there is a newer revision that was not yet tried in

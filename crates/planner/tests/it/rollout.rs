@@ -89,6 +89,19 @@ fn a_slot_whose_new_task_fails_returns_to_the_revision_before() {
 }
 
 #[test]
+fn server_without_restarts_returns_to_the_revision_that_its_update_stopped() {
+    let mut world = World::with_nodes(1);
+    let mut spec = spec("web", 1);
+    spec.task.restart.condition = RestartCondition::None;
+    let web = world.create(1, spec);
+    world.settle();
+    world.set_image(web, CRASH);
+    world.settle_through_waits();
+    assert_eq!(world.rollout(web).state, RolloutState::Paused);
+    assert_eq!(world.serving(web, 1), 1);
+}
+
+#[test]
 fn a_one_shot_service_runs_each_release_once() {
     for (condition, end) in [
         (RestartCondition::OnFailure, Observed::Complete),
