@@ -66,6 +66,10 @@ const SANDBOXES: [(&str, &[&str]); 2] = [
     ("isolation", &["", "default", "process"]),
 ];
 
+/// Values of `runtime` that select another implementation of ordinary containers. They are accepted with a notice.
+const OTHER_RUNTIMES: [&str; 4] =
+    ["crun", "youki", "io.containerd.runc.v1", "io.containerd.runtime.v1.linux"];
+
 /// The keys that are honoured, beside those in [`OPTIONS`].
 const KEYS: [&str; 34] = [
     "pull_policy",
@@ -120,7 +124,7 @@ pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
     }
     if let Some((_, ordinary)) = SANDBOXES.iter().find(|(known, _)| *known == key) {
         let value = part.text()?;
-        if !ordinary.contains(&value) {
+        if !ordinary.contains(&value) && !is_other_runtime(key, part) {
             return Err(part.refuse(format!(
                 "`{value}` is not supported; remove `{key}` to run the service as an ordinary container, \
                  without an additional sandbox"
@@ -133,12 +137,19 @@ pub fn check(key: &str, part: &Part<'_>) -> Result<(), Problem> {
     if known.contains(&key) { Ok(()) } else { Err(unknown(part, &known)) }
 }
 
+fn is_other_runtime(key: &str, part: &Part<'_>) -> bool {
+    key == "runtime" && part.text().is_ok_and(|text| OTHER_RUNTIMES.contains(&text))
+}
+
 /// Adds the notice for a key that is not honoured.
 pub fn ignore(key: &str, part: &Part<'_>, notices: &mut Vec<Notice>) {
     // Every container has private namespaces anyway, except for the user namespace.
     let is_private = part.text().is_ok_and(|text| ["private", "shareable"].contains(&text));
     if is_private && key != "userns_mode" {
         return;
+    }
+    if is_other_runtime(key, part) {
+        notices.push(part.notice("not honoured: the node's own runtime is used"));
     }
     let effect = IGNORED.iter().find(|(known, _)| *known == key).map_or("", |(_, effect)| effect);
     if !effect.is_empty() {

@@ -74,6 +74,9 @@ fn what_compose_has_and_a_cluster_has_not_is_said_so() {
         "cpu_rt_runtime: 1",
         "cgroup: host",
         "userns_mode: private",
+        "runtime: crun",
+        "runtime: youki",
+        "runtime: io.containerd.runc.v1",
         "annotations: [a=b]",
         "networks: {default: {gw_priority: 1}}",
     ] {
