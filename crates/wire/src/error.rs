@@ -68,7 +68,7 @@ codes! {
     WrongRole = "E0202", PermissionDenied, false, "this certificate's role may not make this call";
     WrongToken = "E0203", Unauthenticated, false, "get the present token with `clusterctl cluster token --role worker|manager`";
     ClockOff = "E0204", FailedPrecondition, false, "set this machine's clock, for example with NTP, and try again";
-    Removed = "E0205", PermissionDenied, false, "this node was removed from the cluster; join again with an empty data folder";
+    Removed = "E0205", PermissionDenied, false, "this node was removed from the cluster; keep the data folder, because a worker's holds its volumes: move it aside, join again with an empty data folder and a token, and import the data with `clusterctl volume create --from`";
     CaNotNow = "E0206", FailedPrecondition, false, "`clusterctl cluster ca info` shows where the change of the CA stands";
     NotLocked = "E0207", FailedPrecondition, false, "`clusterctl cluster autolock on` locks the managers";
     TooLate = "E0208", PermissionDenied, false, "keep the data folder, because it holds the node's volumes: move it aside, remove the node, join again with an empty data folder and a token, and import the data with `clusterctl volume create --from`";
@@ -233,9 +233,10 @@ mod tests {
     }
 
     #[test]
-    fn expired_worker_is_told_to_keep_its_volumes() {
-        let hint = Code::TooLate.hint();
-        assert!(hint.contains("keep the data folder") && hint.contains("volume create --from"));
+    fn expired_or_removed_worker_is_told_to_keep_its_volumes() {
+        for hint in [Code::TooLate.hint(), Code::Removed.hint()] {
+            assert!(hint.contains("keep the data folder") && hint.contains("volume create --from"));
+        }
     }
 
     #[test]

@@ -180,7 +180,8 @@ fn check_folder(data_dir: &Path, ca: &CaDigest) -> anyhow::Result<()> {
         bail!(
             "this machine is a worker of cluster {} already, and the token is of another cluster; to \
              move it, drain and remove it there (`clusterctl node rm`), `systemctl disable --now \
-             {UNIT}`, and use an empty data folder (now {shown})",
+             {UNIT}`, and use an empty data folder; keep {shown}, because it holds the node's volumes, \
+             which `clusterctl volume create --from` imports",
             owner.cluster_id
         );
     }

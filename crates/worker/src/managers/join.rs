@@ -29,7 +29,8 @@ pub enum Error {
     WrongRole,
     #[error(
         "field `--token`: the data folder {dir} belongs to a node of cluster {cluster_id}, and the \
-         token to another cluster; use an empty data folder, or leave out --token"
+         token to another cluster; leave out --token, or use an empty data folder and keep this one, \
+         because it holds the node's volumes"
     )]
     OtherCluster { dir: String, cluster_id: String },
     #[error(

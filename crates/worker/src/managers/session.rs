@@ -80,8 +80,9 @@ const RETRY_MAX: Duration = Duration::from_secs(2);
 /// This node is no longer a member.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this node was removed from the cluster, and its containers were told to stop; to join again, start \
-     the worker with an empty data folder and a join token"
+    "this node was removed from the cluster, and its containers were told to stop; keep the data \
+     folder, because it holds the node's volumes: move it aside, start the worker with an empty data folder \
+     and a join token, and import the data with `clusterctl volume create --from`"
 )]
 pub struct Removed;
 

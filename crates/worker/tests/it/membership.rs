@@ -68,6 +68,7 @@ async fn a_removed_node_stops_what_it_runs_and_ends() {
     session.refuse(Failure::new(Code::Removed, "gone").into()).await;
     let failure = tokio::time::timeout(SOON, scope.failed()).await.unwrap();
     assert!(failure.error.contains("removed from the cluster"), "{failure}");
+    assert!(failure.error.contains("keep the data folder"), "{failure}");
     assert!(site.containers().await.is_empty());
     site.stop(scope).await;
 }

@@ -33,6 +33,14 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
                 one_line(&removed.certificates.join(", "))
             ));
         }
+        if !removed.set_aside.is_empty() {
+            invocation.printer.say(&format!(
+                "notice: node {} had the set-aside data {}, which `clusterctl volume restore` can no longer bring \
+                 back; keep its data folder if you may need that",
+                node.name,
+                one_line(&removed.set_aside.join(", "))
+            ));
+        }
         invocation.printer.data(&removed.id)
     })
     .await

@@ -185,10 +185,15 @@ fn settings_are_shown_where_they_are_set() {
 }
 
 #[test]
-fn the_removal_of_a_node_names_the_keys_that_it_had() {
+fn the_removal_of_a_node_names_the_keys_and_the_set_aside_data_that_it_had() {
     let script = Script::default().answer(|_: &RemoveNodeRequest| {
-        Ok(RemoveNodeResponse { id: "n1".into(), certificates: vec!["a.test".into()] })
+        Ok(RemoveNodeResponse {
+            id: "n1".into(),
+            certificates: vec!["a.test".into()],
+            set_aside: vec!["db/1~7".into()],
+        })
     });
     let (ran, _manager) = run(script, &words("node rm w1"));
+    assert!(ran.err.contains("set-aside data db/1~7,"), "{}", ran.err);
     assert!(ran.out == "n1\n" && ran.err.contains("private keys of a.test;"), "{}", ran.err);
 }

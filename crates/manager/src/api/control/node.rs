@@ -176,7 +176,7 @@ pub async fn remove_node(
         AnyNode::Worker(node) => node.id,
         AnyNode::Manager(id, manager) => {
             remove_manager(context, id, manager, request.force).await?;
-            return Ok(pb::RemoveNodeResponse { id: id.to_string(), certificates: Vec::new() });
+            return Ok(pb::RemoveNodeResponse { id: id.to_string(), ..Default::default() });
         }
     };
     let at_ms = context.clock.now_ms();
@@ -185,7 +185,22 @@ pub async fn remove_node(
     let had_keys = view.state.node(id).is_some_and(|node| view.state.serves_routes(node));
     let hosts = ingress::certificates(&view.state).into_keys().filter(|_| had_keys);
     let certificates = hosts.take(CERTIFICATES_NAMED).map(str::to_owned).collect();
-    Ok(pb::RemoveNodeResponse { id: id.to_string(), certificates })
+    let set_aside = set_aside_on(&view.state, id);
+    Ok(pb::RemoveNodeResponse { id: id.to_string(), certificates, set_aside })
+}
+
+/// The names of the set-aside data on a node.
+fn set_aside_on(state: &cluster_model::State, node: NodeId) -> Vec<String> {
+    const NAMES_MAX: usize = 1000;
+    let mut names = Vec::new();
+    for (volume, kept) in state.volumes() {
+        for (name, part) in &kept.parts {
+            let here = part.asides.iter().filter(|aside| aside.node == node);
+            names.extend(here.map(|aside| format!("{volume}/{name}~{}", aside.number)));
+        }
+    }
+    names.truncate(NAMES_MAX);
+    names
 }
 
 /// Takes a manager out of the group, as `manager rm` does; one that runs only by force.
