@@ -113,11 +113,11 @@ fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Option<String> 
         }
         "filling" if part.node_down => Some(format!(
             "its home is down, and its second copy on {node} is not whole; wait for the home, or switch \
-                 it off and restore a backup with `clusterctl volume restore {shown} --home-is-off`"
+             it off and restore a backup with `clusterctl volume restore {shown} --home-is-off`"
         )),
         "filling" if !why.is_empty() => Some(format!(
             "its second copy on {node} is not whole{why}; see `clusterctl node inspect {node}`, or move the \
-                 copy with `clusterctl node drain {node}`"
+             copy with `clusterctl node drain {node}`"
         )),
         _ if second.node_down => Some(format!("its second copy on {node} gets no data{why}")),
         _ => None,

@@ -237,6 +237,7 @@ fn a_rollback_with_data_shows_its_plan_first() {
     };
     let (ran, manager) = run(&[on_btrfs()], "service rollback --with-data postgres");
     has(&ran.err, &["revision 6", "before revision 7", "12 minutes are kept as db/1~7", "--yes"]);
+    has(&ran.err, &["Volume uploads keeps no snapshots"]);
     assert_eq!(asked(manager), [(4, true)]);
     // Each part has the next ticket.
     let first = VolumePart { restored: ended(TICKET, ""), ..on_btrfs() };
