@@ -118,9 +118,10 @@ async fn recover_from_shared_key(cluster: &mut Cluster, backups: &Path, key: &st
     let at = PartAt { volume: "data".into(), part: PartName::Slot(1), epoch: part.epoch };
     let run = backups::run_for(&state, &at, Work::Backup, 1, header.created_at_ms).unwrap();
     let backup = Some(Backup { id: "00ff00ff".into(), at_ms: 0, bytes: 1, method: Method::InUse });
-    for change in
-        [backups::begin(&part, run), PartChange::Finished { ticket: 1, error: None, backup }]
-    {
+    for change in [
+        PartChange::BeginRun { run, after: None },
+        PartChange::Finished { ticket: 1, error: None, backup },
+    ] {
         apply(&mut state, DataChange::Part { at: at.clone(), change });
     }
     let header = Header::of(&state, (header.term, header.index), 1, "0.3.0").unwrap();

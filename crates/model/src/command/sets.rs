@@ -44,6 +44,25 @@ fn set_of(spec: &ServiceSpec) -> u8 {
     }
 }
 
+fn set_of_data_change(change: &DataChange) -> u8 {
+    match change {
+        DataChange::BeginBackups { .. }
+        | DataChange::CancelRestores { .. }
+        | DataChange::PromoteReplacements { .. }
+        | DataChange::RememberBackupTarget
+        | DataChange::RestoreSet { .. }
+        | DataChange::SeparatePasswords
+        | DataChange::Part {
+            change:
+                PartChange::PlaceReplacement { .. }
+                | PartChange::RemoveAside { .. }
+                | PartChange::RepositoryOpened { .. },
+            ..
+        } => OF_0_4,
+        _ => OF_PROTECTION,
+    }
+}
+
 impl Command {
     /// The oldest set that a manager must understand to apply this command with all that it carries.
     pub fn set(&self) -> u8 {
@@ -82,7 +101,6 @@ impl Command {
             | Command::ResetPart { .. }
             | Command::MovePart { .. }
             | Command::RecordVolumes { .. } => OF_0_2,
-            Command::ChangeData { change: DataChange::RememberBackupTarget, .. } => OF_0_4,
             Command::ChangeUsers(_) => 5,
             Command::QueueChange { .. } | Command::WithdrawChanges { .. } => OF_QUEUES,
             Command::ChangeCertificates(
@@ -91,25 +109,7 @@ impl Command {
             Command::WriteRoutedService { .. }
             | Command::ChangeIngress(_)
             | Command::ChangeCertificates(_) => OF_ROUTES,
-            Command::ChangeData { change: DataChange::SeparatePasswords, .. } => OF_0_4,
-            Command::ChangeData {
-                change: DataChange::Part { change: PartChange::PlaceReplacement { .. }, .. },
-                ..
-            } => OF_0_4,
-            Command::ChangeData { change: DataChange::CancelRestores { .. }, .. } => OF_0_4,
-            Command::ChangeData {
-                change: DataChange::Part { change: PartChange::RemoveAside { .. }, .. },
-                ..
-            } => OF_0_4,
-            Command::ChangeData {
-                change:
-                    DataChange::BeginBackups { .. }
-                    | DataChange::RestoreSet { .. }
-                    | DataChange::Part { change: PartChange::RepositoryOpened { .. }, .. },
-                ..
-            } => OF_0_4,
-            Command::ChangeData { change: DataChange::PromoteReplacements { .. }, .. } => OF_0_4,
-            Command::ChangeData { .. } => OF_PROTECTION,
+            Command::ChangeData { change, .. } => set_of_data_change(change),
             Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
             Command::By { command, .. } => command.set().max(OF_MONITORING),
             Command::LabelFile { .. } => OF_0_3,

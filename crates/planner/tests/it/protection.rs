@@ -10,8 +10,8 @@ mod interrupted;
 mod moves;
 mod random;
 mod restores;
-mod withholding;
 mod rollbacks;
+mod withholding;
 
 use cluster_model::spec::{Mount, MountKind, ServiceSpec};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
