@@ -31,7 +31,7 @@ async fn run(backups: &Backups, back_up: Vec<pb::BackUpPart>) -> Vec<String> {
 }
 
 async fn listed(backups: &Backups, repository: pb::Repository) -> Vec<Backup> {
-    backup::list(&backups.volumes.node, &repository).await.unwrap()
+    backup::list(&backups.volumes.node, &repository).await.unwrap().0
 }
 
 #[test]
