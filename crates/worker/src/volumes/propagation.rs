@@ -9,7 +9,8 @@ use nix::mount::{MsFlags, mount};
 
 /// Lets everybody follow what is mounted and unmounted in the folder, as systemd does for whole machines. Blocking.
 pub fn share(folder: &Path) -> io::Result<()> {
-    if !is_private(&fs::read_to_string("/proc/self/mountinfo")?, folder) {
+    // Mounts belong to the calling thread's namespace, which in tests is not that of the main thread.
+    if !is_private(&fs::read_to_string("/proc/thread-self/mountinfo")?, folder) {
         return Ok(());
     }
     let none = None::<&str>;
