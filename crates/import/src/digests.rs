@@ -12,7 +12,7 @@ use crate::fields::{items, text};
 pub enum RepoDigest<'a> {
     /// Docker has recorded that the registry has the image.
     Published(&'a str),
-    /// The image may only have been built or loaded. Only the registry can tell.
+    /// The image may have been built or loaded locally, so the registry must confirm the digest.
     Unconfirmed(&'a str),
 }
 

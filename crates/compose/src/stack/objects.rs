@@ -90,7 +90,7 @@ impl<'a> Objects<'a> {
 
     /// Whether a service is deployed without a Docker socket, and the file names no scope for one.
     ///
-    /// 0.2.0 omitted the mount without a trace, so its services cannot be told from those that get a new mount.
+    /// 0.2.0 did not record the omitted mount, so a service of 0.2.0 looks the same as a service with a new mount.
     pub fn stays_without_socket(&self, key: &str) -> bool {
         let service = deployed::find(self.around.services, &self.service_name(key));
         let lacks_socket = service.is_some_and(|service| {

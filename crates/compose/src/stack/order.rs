@@ -1,4 +1,4 @@
-//! Services start after those that they depend on, and stop before them.
+//! A service starts after its dependencies, and stops before them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

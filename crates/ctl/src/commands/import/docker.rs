@@ -39,8 +39,8 @@ fn time_to_stop(it: &Move<'_>, progress: &Progress) -> Duration {
     it.patience() + progress.members.iter().map(grace).max().unwrap_or(GRACE)
 }
 
-/// Returns when none of its containers runs. A service stops before those that it depends on, so that
-/// it can hand over its last writes.
+/// Returns when all containers of the application have stopped. A service stops before its dependencies, so that
+/// it can flush its last writes.
 pub async fn stop(it: &Move<'_>, progress: &Progress) -> Result<(), Error> {
     let bound = time_to_stop(it, progress);
     let docker = &it.docker.waiting(bound);

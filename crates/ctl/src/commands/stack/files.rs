@@ -246,7 +246,7 @@ impl Project {
         self.serves_docker = client.serves_docker();
     }
 
-    /// Checks whether all managers accept writable secrets, if the stack has any. Otherwise those files stay configs, so
+    /// Checks whether all managers accept writable secrets, if the stack has any. Otherwise private files stay configs, so
     /// that the stack can also be deployed during an upgrade.
     pub async fn check_writable_secrets(&mut self, client: &mut Client) -> Result<(), Error> {
         if self.read()?.services.iter().any(has_writable_secret) {

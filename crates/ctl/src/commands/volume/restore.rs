@@ -167,7 +167,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
 }
 
-/// Reports the end for one part. `restored` is `None` if nobody waited for it.
+/// Reports the result for one part. `restored` is `None` if the command did not wait for the restore.
 fn outcome(
     args: &Args,
     part: String,
