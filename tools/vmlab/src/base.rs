@@ -38,8 +38,10 @@ const PACKAGES: &[&str] = &[
     "rsync",
     // Tests that run inside a machine use these.
     "busybox-static",
+    "e2fsprogs",
     "iptables",
     "iputils-ping",
+    "openssl",
     "runc",
     "socat",
     "wireguard-tools",

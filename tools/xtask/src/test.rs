@@ -15,12 +15,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use serde::{Deserialize, Serialize};
 
 use crate::phases::Phases;
 use crate::{cargo, image, setup, tidy, verify};
 
-pub use self::programs::{Program, build};
+pub use self::programs::{Program, Test, build};
 use self::report::Report;
 use self::runner::Job;
 use self::suites::{Check, DEFAULT, SUITES, Suite};
@@ -209,19 +208,18 @@ fn run_suite(
     Ok(())
 }
 
-/// Tests that were built on another computer.
-#[derive(Serialize, Deserialize)]
-pub struct Plan {
-    pub programs: Vec<Program>,
-    pub filters: Vec<String>,
+/// Lists the tests of these programs: all of them, or only the default tests.
+pub fn list(programs: &[Program], only_default: bool) -> Result<Vec<Test>> {
+    let tests = selection::assign(programs::list(programs)?)?.into_iter();
+    let tests = tests.filter(|(suite, _)| suite.is_default() || !only_default);
+    Ok(tests.map(|(_, test)| test).collect())
 }
 
-/// Runs the [`Plan`] in this file, on a machine that has no cargo.
+/// Runs tests that were built on another computer. The file holds a JSON list of [`Test`].
 pub fn run_prebuilt(file: &Path) -> Result<()> {
     let text = fs::read(file).with_context(|| format!("reading {}", file.display()))?;
-    let Plan { programs, filters } = serde_json::from_slice(&text).context("reading the plan")?;
-    let mut jobs: Vec<Job> = programs::list(&programs)?.into_iter().map(Job::from).collect();
-    jobs.retain(|job| filters.iter().any(|filter| job.name.contains(filter.as_str())));
+    let tests: Vec<Test> = serde_json::from_slice(&text).context("reading the list of tests")?;
+    let jobs = tests.into_iter().map(Job::from).collect();
     let mut report = Report::default();
     runner::run(jobs, true, &mut report);
     report.print(&file.with_file_name("test-times.txt"))?;

@@ -21,7 +21,7 @@ pub struct Program {
     pub folder: PathBuf,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Test {
     pub program: Program,
     pub name: String,

@@ -1,8 +1,9 @@
-//! `cargo xtask vm-lab cargo-test`: runs the tests that depend on the kernel inside one virtual machine.
+//! `cargo xtask vm-lab cargo-test`: runs tests inside one virtual machine, with its kernel and cgroup v2.
 //!
 //! The test programs are built on this computer. They and the sources are copied to the same paths in the machine,
 //! because tests find programs and fixtures by paths that are compiled into them.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -12,7 +13,7 @@ use cluster_tests::wait::SLOWDOWN_VARIABLE;
 use cluster_vmlab::{Options, VmLab};
 
 use crate::phases::Phases;
-use crate::test::{self, Program};
+use crate::test::{self, Test};
 use crate::{cargo, image, setup};
 
 const MACHINE: &str = "worker-1";
@@ -32,8 +33,11 @@ const SCENARIOS: [&str; 10] = [
     "volumes::a_volume_with_a_size_keeps_to_it",
 ];
 /// The programs that these tests start.
-const PROGRAMS: [&str; 6] = [
+const PROGRAMS: [&str; 9] = [
+    "client",
+    "cluster-lab-helper",
     "cluster-manager",
+    "cluster-sim",
     "cluster-worker",
     "cluster-worker-shim",
     "cluster-shim",
@@ -49,6 +53,12 @@ pub struct Args {
     /// Run only tests whose name contains one of these [default: all tests of the network, runtime and worker crates,
     /// and the main scenarios].
     filters: Vec<String>,
+    /// Run the default tests of `cargo xtask test` instead. Filters then select among them.
+    #[arg(long)]
+    default: bool,
+    /// Build as `cargo xtask test --strict` does, which avoids a second build after that command.
+    #[arg(long)]
+    strict: bool,
     /// The kernel that the machine boots.
     #[arg(long, value_enum, default_value = "debian")]
     kernel: super::KernelChoice,
@@ -62,11 +72,8 @@ pub fn run(folder: &Path, args: &Args) -> Result<()> {
         setup::ensure(&[setup::PROMETHEUS])
     })?;
     let web = phases.run("image", image::build)?;
-    let mut programs = phases.run("build", || test::build(false))?;
-    programs.retain(|program| {
-        PACKAGES.contains(&program.package.as_str())
-            || (program.package == "cluster-tests" && program.target == "it")
-    });
+    let programs = phases.run("build", || test::build(args.strict))?;
+    let tests = select(test::list(&programs, args.default)?, args)?;
     let options = Options {
         folder: folder.to_owned(),
         managers: 0,
@@ -81,23 +88,39 @@ pub fn run(folder: &Path, args: &Args) -> Result<()> {
         phases.run("machine", || Ok(VmLab::up(&options, &mut |line| eprintln!("    {line}"))?))?;
     let metadata = cargo::metadata()?;
     let debug = metadata.target_directory.join("debug");
+    // Some tests run `cargo metadata`, which needs no compiler.
+    let cargo = PathBuf::from(std::env::var_os("CARGO").context("run this with `cargo xtask`")?);
     phases.run("copy", || {
-        let executables = programs.iter().map(|program| program.path.clone());
+        let executables = tests.iter().map(|test| test.program.path.clone()).chain([cargo.clone()]);
         let executables = executables.chain(PROGRAMS.map(|name| debug.join(name)));
         let executables =
             executables.chain(TOOLS.map(|name| cluster_test_programs::require(name).into()));
         copy(&lab, &metadata.workspace_root, executables.collect(), &web)
     })?;
-    let filters = match args.filters.is_empty() {
-        true => PACKAGES.iter().chain(&SCENARIOS).map(|&filter| filter.to_owned()).collect(),
-        false => args.filters.clone(),
-    };
-    phases.run("tests", || run_in_machine(&lab, &metadata.target_directory, programs, filters))?;
+    phases.run("tests", || run_in_machine(&lab, &metadata.target_directory, &cargo, &tests))?;
     println!("{}", phases.summary());
     super::down(folder, false)
 }
 
-fn copy(lab: &VmLab, workspace: &Path, executables: Vec<PathBuf>, image: &Path) -> Result<()> {
+fn select(mut tests: Vec<Test>, args: &Args) -> Result<Vec<Test>> {
+    let mut filters: Vec<&str> = args.filters.iter().map(String::as_str).collect();
+    if filters.is_empty() {
+        if args.default {
+            return Ok(tests);
+        }
+        filters.extend(PACKAGES.iter().chain(&SCENARIOS));
+    }
+    for filter in &filters {
+        ensure!(
+            tests.iter().any(|test| test.full_name().contains(filter)),
+            "the filter `{filter}` matches no test; `cargo xtask test --all --list` lists all tests"
+        );
+    }
+    tests.retain(|test| filters.iter().any(|filter| test.full_name().contains(filter)));
+    Ok(tests)
+}
+
+fn copy(lab: &VmLab, workspace: &Path, executables: BTreeSet<PathBuf>, image: &Path) -> Result<()> {
     let staging = tempfile::tempdir_in(lab.run_folder()).context("creating a staging directory")?;
     let staged = |path: &Path| -> Result<PathBuf> {
         let staged = staging.path().join(path.strip_prefix("/")?);
@@ -109,9 +132,13 @@ fn copy(lab: &VmLab, workspace: &Path, executables: Vec<PathBuf>, image: &Path) 
         cargo::run(Command::new("strip").arg("-o").arg(staged(&executable)?).arg(&executable))?;
     }
     fs::copy(image, staged(image)?).context("copying the image")?;
-    let sources = ["crates", "deploy", "docs", "examples", "tests"];
-    let into = staged(&workspace.join("crates"))?.with_file_name("");
-    cargo::run(Command::new("cp").arg("-a").args(sources).arg(into).current_dir(workspace))?;
+    for entry in fs::read_dir(workspace).context("listing the sources")? {
+        let source = entry?.path();
+        let is_target_directory = image.starts_with(&source);
+        if !source.ends_with(".git") && !is_target_directory {
+            cargo::run(Command::new("cp").arg("-a").arg(&source).arg(staged(&source)?))?;
+        }
+    }
 
     let mut tar = Command::new("tar");
     tar.arg("-cC").arg(staging.path()).arg(".").stdout(Stdio::piped());
@@ -126,19 +153,14 @@ fn copy(lab: &VmLab, workspace: &Path, executables: Vec<PathBuf>, image: &Path) 
     Ok(())
 }
 
-fn run_in_machine(
-    lab: &VmLab,
-    target: &Path,
-    programs: Vec<Program>,
-    filters: Vec<String>,
-) -> Result<()> {
-    let plan = serde_json::to_vec(&test::Plan { programs, filters })?;
-    lab.script_with_input(MACHINE, "cat >/root/tests.json", &plan)?;
+fn run_in_machine(lab: &VmLab, target: &Path, cargo: &Path, tests: &[Test]) -> Result<()> {
+    lab.script_with_input(MACHINE, "cat >/root/tests.json", &serde_json::to_vec(tests)?)?;
     // Cargo creates `tmp` for tests when it builds them.
     let script = format!(
-        "mkdir -p '{0}/tmp' && {SLOWDOWN_VARIABLE}={1} '{0}/debug/xtask' test-prebuilt /root/tests.json",
+        "mkdir -p '{0}/tmp' && CARGO='{2}' {SLOWDOWN_VARIABLE}={1} '{0}/debug/xtask' test-prebuilt /root/tests.json",
         target.display(),
-        lab.accelerator().patience()
+        lab.accelerator().patience(),
+        cargo.display()
     );
     cargo::run(&mut lab.ssh(MACHINE, Some(&script))?)
         .context("tests failed in the machine, which stays up until `cargo xtask vm-lab down`")
