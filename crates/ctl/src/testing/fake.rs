@@ -407,8 +407,13 @@ usual! {
     create_volume(CreateVolumeRequest) -> CreateVolumeResponse: |_, _| pb::CreateVolumeResponse {};
     update_volume(UpdateVolumeRequest) -> UpdateVolumeResponse: |_, _| pb::UpdateVolumeResponse {};
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse: |_, _| pb::RemoveVolumeResponse {};
-    move_volume(MoveVolumeRequest) -> MoveVolumeResponse: |_, request| {
-        pb::MoveVolumeResponse { part: format!("{}/{}", request.volume, request.part) }
+    move_volume(MoveVolumeRequest) -> MoveVolumeResponse: |script, request| {
+        let others = script.volumes.iter().filter(|volume| volume.name != request.volume);
+        pb::MoveVolumeResponse {
+            part: format!("{}/{}", request.volume, request.part),
+            companions: others.map(|volume| format!("{}/{}", volume.name, request.part)).collect(),
+            home: "worker-2".into(),
+        }
     };
     reset_volume(ResetVolumeRequest) -> ResetVolumeResponse: |_, _| {
         pb::ResetVolumeResponse { part: "db/1".into() }

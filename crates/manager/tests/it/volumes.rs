@@ -110,10 +110,17 @@ async fn the_volumes_of_a_task_move_and_stay_together() {
         node: node.into(),
         ..Default::default()
     };
-    cluster.control(0).move_volume(request("data", "worker-2")).await.unwrap();
+    let moved = cluster.control(0).move_volume(request("data", "worker-2")).await.unwrap();
+    assert_eq!(moved.into_inner().companions, ["log/1"]);
     home.until("both moves", |known| known.volume_work.send.len() == 2).await;
+    cluster.control(0).move_volume(request("log", "worker-2")).await.unwrap();
     cluster.control(0).move_volume(request("log", "")).await.unwrap();
     home.until("the end of both", |known| known.volume_work.send.is_empty()).await;
+    // A script that names each volume in turn finds the later ones done.
+    for node in ["", "worker-1"] {
+        let repeated = cluster.control(0).move_volume(request("data", node)).await.unwrap();
+        assert_eq!(repeated.into_inner().home, "worker-1");
+    }
 
     cluster.control(0).move_volume(request("data", "worker-2")).await.unwrap();
     home.until("both moves", |known| known.volume_work.send.len() == 2).await;
@@ -147,6 +154,12 @@ async fn no_task_is_stopped_for_a_move_that_it_cannot_follow() {
     let refused = cluster.control(0).move_volume(request).await.unwrap_err();
     let why = "worker-2 cannot take db.1: it does not meet constraint node.hostname==worker-1";
     assert!(refused.message().contains(why), "{refused}");
+    // The only volume of a task cannot have moved along with another.
+    for node in ["", "worker-1"] {
+        let (volume, node) = ("data".to_owned(), node.to_owned());
+        let request = control::MoveVolumeRequest { volume, node, ..Default::default() };
+        cluster.control(0).move_volume(request).await.unwrap_err();
+    }
 }
 
 #[tokio::test]

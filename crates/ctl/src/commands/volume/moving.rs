@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use cluster_client::{Error, Exit};
-use cluster_pb::control::v1::{MoveVolumeRequest, VolumePart};
+use cluster_pb::control::v1::{MoveVolumeRequest, MoveVolumeResponse, VolumePart};
 
 use super::{find, part, waiting};
 use crate::commands::service::converge::Patience;
@@ -17,7 +17,7 @@ const ABSENCE: Duration = Duration::from_secs(60);
 #[command(
     after_help = "The task keeps running while its data is copied. Then it stops, the last changes \
                   follow, and it starts on the other node. If anything fails, it starts again \
-                  where it was."
+                  where it was. The task's other volumes move along, and --cancel ends their moves too."
 )]
 pub struct Args {
     /// Such as db/1; the volume's name alone if it has one part
@@ -39,13 +39,18 @@ pub struct Args {
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let (volume, part) = part(&args.part);
     let node = args.node.clone().unwrap_or_default();
-    let request = MoveVolumeRequest { volume: volume.clone(), part, node };
-    let moved = invocation.client()?.move_volume(request).await?.part;
+    let request = MoveVolumeRequest { volume, part, node };
+    let MoveVolumeResponse { part: moved, companions, home } =
+        invocation.client()?.move_volume(request).await?;
+    // A cancellation can come after the arrival. Managers of 0.3.0 name no home.
+    if args.cancel && !home.is_empty() && !args.patience.is_quiet() {
+        invocation.printer.say(&format!("{moved} is on {home}"));
+    }
     if args.patience.is_detached() || args.cancel {
         return invocation.printer.data(&moved);
     }
     let services = tokio::select! {
-        services = arrive(&volume, &moved, &args.patience, invocation) => services?,
+        services = wait_for_all(&moved, &companions, &args.patience, invocation) => services?,
         _ = tokio::signal::ctrl_c() => {
             let cancel = format!("`clusterctl volume move --cancel {moved}` ends it");
             invocation.printer.say(&format!("detached; the move continues: {cancel}"));
@@ -56,19 +61,35 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     waiting::services(&services, &args.patience, invocation).await
 }
 
-/// Returns when the data is there, with the services that use it.
-async fn arrive(
-    volume: &str,
+/// Waits until the part and its companions are on one node, and returns the services that use them.
+async fn wait_for_all(
     moved: &str,
+    companions: &[String],
     patience: &Patience,
     invocation: &mut Invocation,
 ) -> Result<Vec<String>, Error> {
-    let name = moved.split_once('/').map_or("", |(_, name)| name);
-    let mut reported = None;
     let mut target = String::new();
+    let mut services = arrive(moved, &mut target, patience, invocation).await?;
+    for companion in companions {
+        services.extend(arrive(companion, &mut target, patience, invocation).await?);
+    }
+    services.sort();
+    services.dedup();
+    Ok(services)
+}
+
+/// Waits until the part is on `target`, and returns the services that use it. An empty `target` is filled in.
+async fn arrive(
+    moved: &str,
+    target: &mut String,
+    patience: &Patience,
+    invocation: &mut Invocation,
+) -> Result<Vec<String>, Error> {
+    let (volume, name) = part(moved);
+    let mut reported = None;
     let mut progress_at = Instant::now();
     loop {
-        let known = match find(volume, false, invocation).await {
+        let known = match find(&volume, false, invocation).await {
             // The move does not need them all the time either.
             Err(error) if error.exit == Exit::Unreachable && progress_at.elapsed() < ABSENCE => {
                 tokio::time::sleep(PERIOD).await;
@@ -84,8 +105,11 @@ async fn arrive(
             let stayed = Error::refused(format!("{moved} stays on {}", part.node));
             return Err(stayed.cause(part.trouble.clone()));
         }
+        if target.is_empty() {
+            target.clone_from(if part.moves_to.is_empty() { &part.node } else { &part.moves_to });
+        }
         if part.moves_to.is_empty() {
-            return match target.is_empty() || target == part.node {
+            return match *target == part.node {
                 true => Ok(known.services),
                 false => Err(Error::refused(format!(
                     "{moved} stays on {}: somebody cancelled the move",
@@ -93,7 +117,6 @@ async fn arrive(
                 ))),
             };
         }
-        target.clone_from(&part.moves_to);
         let stage = stage(part);
         if reported != Some(stage) && !patience.is_quiet() {
             invocation.printer.say(&format!("{moved}: {stage}"));

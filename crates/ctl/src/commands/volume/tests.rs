@@ -71,6 +71,22 @@ fn a_move_says_why_the_data_stays() {
 }
 
 #[test]
+fn a_move_fails_if_another_volume_of_the_task_stays_behind() {
+    let mut script = volumes(part());
+    let parts = vec![VolumePart { node: "worker-1".into(), ..part() }];
+    script.volumes.push(Volume { name: "log".into(), parts, ..Volume::default() });
+    let (ran, _manager) = run(script, &["volume", "move", "db/1", "worker-2"]);
+    assert!(ran.code == 1 && ran.err.contains("log/1 stays on worker-1"), "{}", ran.err);
+}
+
+#[test]
+fn a_cancellation_names_the_node_that_has_the_data() {
+    let (ran, _manager) = run(volumes(part()), &["volume", "move", "--cancel", "db/1"]);
+    assert_eq!((ran.code, ran.out.as_str()), (0, "db/1\n"), "{}", ran.err);
+    assert!(ran.err.contains("db/1 is on worker-2"), "{}", ran.err);
+}
+
+#[test]
 fn a_move_is_over_when_the_service_runs_again() {
     let spec = |mode: Mode| {
         Some(ServiceSpec {

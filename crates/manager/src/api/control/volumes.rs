@@ -163,12 +163,20 @@ pub async fn move_volume(
     let stays = |why| Failure::new(Code::NotNow, format!("{shown} stays where it is: {why}"));
     let at_ms = context.clock.now_ms();
     let command = |volume, part| Command::MovePart { volume, part, to, ticket: mint(), at_ms };
-    if let Some(why) = to.and_then(|to| objection(&state, &volume, part, to)) {
-        return Err(stays(why));
+    let own = state.volume(&volume).and_then(|it| it.parts.get(&part));
+    let own = own.ok_or_else(|| Failure::not_found("volume", &volume))?;
+    let others = transfers::companions(&state, &Groups::of(&state), &volume, part);
+    // Scripts for 0.3.0 name each volume of a task in turn, and the first command has already dealt with all of them.
+    let is_repeated = !others.is_empty() && !matches!(part, PartName::Node(_)) && is_done(own, to);
+    let (mut commands, mut companions) = (Vec::new(), Vec::new());
+    if !is_repeated {
+        if let Some(why) = to.and_then(|to| objection(&state, &volume, part, to)) {
+            return Err(stays(why));
+        }
+        commands.push(command(volume.clone(), part));
     }
-    let mut commands = vec![command(volume.clone(), part)];
     // All are checked before any starts, because the task cannot run with only some of its volumes.
-    for other in moves_along(&state, &volume, part, to) {
+    for (other, _) in others.into_iter().filter(|(_, other)| moves_along(own, other, to)) {
         let next = command(other.volume.clone(), other.part);
         let why =
             to.and_then(|to| objection(&state, &other.volume, other.part, to)).or_else(|| {
@@ -179,26 +187,32 @@ pub async fn move_volume(
             return Err(stays(format!("its task also needs {other}: {why}")));
         }
         commands.push(next);
+        companions.push(format!("{}/{}", other.volume, part_name(&state, other.part)));
     }
+    let home = node_name(&state, own.home);
     for command in commands {
         context.propose(command).await?;
     }
     tracing::info!(part = shown, node, "a volume's data moves");
-    Ok(pb::MoveVolumeResponse { part: shown })
+    Ok(pb::MoveVolumeResponse { part: shown, companions, home })
 }
 
-/// The other parts that the same tasks use on the same node. Without `to`, those whose move is cancelled too.
-fn moves_along(state: &State, volume: &str, part: PartName, to: Option<NodeId>) -> Vec<PartAt> {
-    let Some(own) = state.volume(volume).and_then(|it| it.parts.get(&part)) else {
-        return Vec::new();
-    };
+/// Whether the part is on `to` or on its way there. Without `to`, whether it has no move to cancel.
+fn is_done(part: &Part, to: Option<NodeId>) -> bool {
+    match (&part.transfer, to) {
+        (Some(transfer), _) => Some(transfer.to) == to,
+        (None, Some(to)) => part.home == to && part.is_settled(),
+        (None, None) => true,
+    }
+}
+
+/// Whether `other`, a companion of `own`, moves to `to` too. Without `to`, whether its move is cancelled too.
+fn moves_along(own: &Part, other: &Part, to: Option<NodeId>) -> bool {
     let target = |part: &Part| part.transfer.as_ref().map(|transfer| transfer.to);
-    let follows = |other: &Part| match to {
+    match to {
         Some(to) => other.home != to,
         None => target(other).is_some() && target(other) == target(own),
-    };
-    let others = transfers::companions(state, &Groups::of(state), volume, part);
-    others.into_iter().filter(|(_, other)| follows(other)).map(|(at, _)| at).collect()
+    }
 }
 
 pub async fn reset_volume(
