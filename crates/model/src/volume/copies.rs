@@ -21,6 +21,8 @@ pub const LEASE_STOP_MS: u64 = 15_000;
 pub const LEASE_KILL_MS: u64 = 25_000;
 /// After so long they have surely ended.
 pub const LEASE_OVER_MS: u64 = LEASE_KILL_MS + 5_000;
+/// A copy is replaced when its node has been down, or has failed to store it, for this long.
+pub const REPLACE_AFTER_MS: u64 = 10 * 60 * 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -178,9 +180,16 @@ impl State {
     }
 
     /// Whether the part has a replacement on `node` that protects it at least as well as its second copy does.
-    pub fn can_promote_replacement(&self, part: &Part, node: NodeId) -> bool {
+    pub fn can_promote_replacement(&self, part: &Part, node: NodeId, now_ms: u64) -> bool {
         let (Some(old), Some(new)) = (&part.second, &part.replacement) else { return false };
-        let is_as_good = new.state == CopyState::Current || !old.has_complete_data();
+        let since_ms = self.node(old.node).map_or(0, |it| it.state_since_ms);
+        let is_silent =
+            self.is_down(old.node) && now_ms.saturating_sub(since_ms) >= REPLACE_AFTER_MS;
+        // On a slow link a replacement may never be current. A user can still let a late copy take over, but not one
+        // whose node stays down.
+        let is_as_good = new.state == CopyState::Current
+            || !old.has_complete_data()
+            || is_silent && new.is_whole();
         let are_up = !self.is_away(part) && !self.is_down(node);
         new.node == node && is_as_good && are_up && part.is_settled()
     }

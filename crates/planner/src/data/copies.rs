@@ -1,18 +1,15 @@
-//! Placement of second copies. A copy on an unsuitable node stays current until its replacement on another node is.
+//! Placement of second copies. A copy on an unsuitable node is kept until its replacement is current.
 
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::understanding::KNOWS_REPLACEMENTS;
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
-use cluster_model::volume::copies::{CopyState, SecondCopy};
+use cluster_model::volume::copies::{CopyState, REPLACE_AFTER_MS, SecondCopy};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Availability, Node, NodeId, State};
 
 use super::group::{Group, Groups};
 use super::{Plan, find, supports_btrfs};
 use crate::storm::zone;
-
-/// A node that is silent, or does not take the data, is replaced after so long.
-const REPLACE_AFTER_MS: u64 = 10 * 60 * 1000;
 
 pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
     let state = plan.state.clone();
@@ -68,7 +65,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group) {
     // The copies of a group switch together, when the last replacement is current.
     let is_ready = |at: &PartAt| {
         find(&plan.state, at)
-            .is_some_and(|(_, part)| plan.state.can_promote_replacement(part, node))
+            .is_some_and(|(_, part)| plan.state.can_promote_replacement(part, node, plan.now.ms))
     };
     if !replaced.is_empty() && replaced.iter().all(is_ready) {
         plan.add(DataChange::PromoteReplacements { parts: replaced, node });
@@ -80,15 +77,14 @@ fn needs_copy(volume: &Volume, part: &Part) -> bool {
 }
 
 /// The part's second copy, if only a promotion may replace it by one on `node`. That includes a copy that is still
-/// filling, because it may be complete by the time that the change is applied.
+/// filling, because it may be complete by the time that the change is applied, and one whose node is down, because that
+/// node may return with the only data that is left.
 fn copy_to_replace<'a>(plan: &Plan<'_>, part: &'a Part, node: NodeId) -> Option<&'a SecondCopy> {
     let home = plan.state.node(part.home)?;
     if home.description.understands() < KNOWS_REPLACEMENTS || is(Mutant::CopyDroppedEarly) {
         return None;
     }
-    let second = part.second.as_ref()?;
-    let is_useful = !is_silent(plan, plan.state.node(second.node)?);
-    (is_useful && second.node != node).then_some(second)
+    part.second.as_ref().filter(|second| second.node != node)
 }
 
 fn is_silent(plan: &Plan<'_>, node: &Node) -> bool {
@@ -109,8 +105,8 @@ fn must_go(plan: &Plan<'_>, group: &Group, second: &SecondCopy) -> bool {
         || !group.admits(&plan.state, node)
 }
 
-/// One line for each second copy on a drained node that is being replaced, or is about to be, after one that says how to
-/// stop waiting. A copy that no other node can take stays, and the drain does not wait for it.
+/// Lists the replacements of second copies that the drain of a node waits for, after a summary that names `--force`.
+/// The drain does not wait for a copy that no other node can hold.
 pub(crate) fn drain_waits(state: &State, node: NodeId) -> Vec<String> {
     if !state.has_had_protection() {
         return Vec::new();

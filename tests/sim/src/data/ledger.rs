@@ -201,12 +201,12 @@ pub(super) fn name_of(copy: &Path) -> Option<(Key, u64)> {
     Some(((volume.to_owned(), part.parse().ok()?), epoch.parse().ok()?))
 }
 
-/// Whether a complete second copy is gone or was replaced by an empty one, although no node has failed. No run turns
-/// second copies off.
+/// Whether a complete second copy is gone or was replaced by an empty one, although the home is up and the copy's node
+/// is still a member. No run turns second copies off.
 fn has_given_up_copy(state: &State, before: &Part, part: &Part) -> bool {
     let Some(old) = &before.second else { return false };
-    let is_up = |node| state.node(node).is_some() && !state.is_down(node);
-    let is_planned = is_up(before.home) && is_up(old.node) && old.takeover.is_none();
+    let is_home_up = state.node(before.home).is_some() && !state.is_down(before.home);
+    let is_planned = is_home_up && state.node(old.node).is_some() && old.takeover.is_none();
     let has_copy = part.second.as_ref().is_some_and(SecondCopy::has_complete_data);
     is_planned && old.has_complete_data() && !has_copy
 }

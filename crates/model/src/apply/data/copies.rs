@@ -26,11 +26,6 @@ impl Step<'_> {
             return Err(not_now(at, "gets no second copy there now"));
         }
         self.change_part(&at.volume, at.part, at_ms, |volume, part| {
-            if let Some(replacement) = part.replacement.take_if(|it| it.node == node) {
-                // The planner does this only when the node of the old copy has been down for long.
-                part.give_up_second(at_ms);
-                part.second = Some(replacement);
-            }
             match part.second.as_mut().filter(|second| second.node == node) {
                 Some(second) => {
                     second.leased = leased;
@@ -77,7 +72,7 @@ impl Step<'_> {
         at_ms: u64,
     ) -> Result<(), Refusal> {
         let (_, part) = self.part_at(at)?;
-        if !self.state.can_promote_replacement(part, node) {
+        if !self.state.can_promote_replacement(part, node, at_ms) {
             return Err(not_now(at, "keeps its second copy until the replacement is current"));
         }
         self.change_part(&at.volume, at.part, at_ms, |_, part| {

@@ -86,6 +86,8 @@ fn a_copy_takes_over_after_both_waits_and_the_old_home_follows_it() {
 
     // It stays away: another node gets the copy, and what the old home wrote is kept all the same.
     world.protect(11 * 60);
+    fill_replacement(&mut world, "data");
+    world.protect(1);
     assert_ne!(world.second("data").node, home);
     assert_eq!(world.state.discards().count(), 0);
     world.advance(ASIDE_MS);
@@ -345,6 +347,52 @@ fn a_replacement_that_keeps_failing_moves_to_another_node() {
     world.protect(11 * 60);
     assert!(world.part("data").replacement.as_ref().is_some_and(|it| it.node != node));
     assert_eq!(world.second("data").node, old);
+}
+
+/// The node of the second copy has been down for so long that a replacement is being filled. Returns that node.
+fn lose_copy_for_long(world: &mut World) -> NodeId {
+    let old = world.second("data").node;
+    world.cut_off(old);
+    world.protect(11 * 60);
+    assert!(world.part("data").replacement.is_some());
+    assert_eq!((world.second("data").node, world.state.discards().count()), (old, 0));
+    old
+}
+
+fn report_late_replacement(world: &mut World) -> NodeId {
+    let SecondCopy { node, ticket, .. } = world.part("data").replacement.clone().expect("placed");
+    let state = CopyState::Late { as_of_ms: None };
+    let late = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
+    world.change_part("data", late).expect("reported");
+    node
+}
+
+#[test]
+fn a_copy_whose_node_returns_can_take_over_if_the_home_dies_during_the_fill() {
+    let mut world = copied_world(3, &["data"]);
+    let old = lose_copy_for_long(&mut world);
+    world.ship("data", CopyState::Late { as_of_ms: Some(1) });
+    lose_home(&mut world);
+    world.join(old, 1024 * MIB);
+    order(&mut world, Cause::Off, true).expect("the old copy is whole");
+}
+
+#[test]
+fn a_late_replacement_is_promoted_only_when_the_old_node_has_been_down_for_long() {
+    let mut world = copied_world(3, &["data"]);
+    lose_copy_for_long(&mut world);
+    let new = report_late_replacement(&mut world);
+    world.protect(1);
+    assert_eq!(world.second("data").node, new);
+
+    let mut world = copied_world(3, &["data"]);
+    let old = world.second("data").node;
+    world.availability(old, Availability::Drain);
+    world.protect(1);
+    report_late_replacement(&mut world);
+    world.cut_off(old);
+    world.protect(60);
+    assert_eq!(world.second("data").node, old, "it may only be rebooting");
 }
 
 #[test]
