@@ -303,7 +303,8 @@ fn replace(
     if restore.sets_aside > 0 && !part.lost {
         part.asides.push(aside(restore.sets_aside, part.home, vec![part.epoch]));
     }
-    // With the home away, this is the newest data that anybody can reach.
+    // The second copy has the replaced data, so it must never take over. It duplicates what the home sets aside, and is
+    // kept only if the home is away, because it then has the newest data that is reachable.
     if let Some(second) = part.second.take().filter(|second| is_away && second.is_whole()) {
         let epochs = second.continues.iter().copied().chain([second.epoch]).collect();
         part.asides.push(aside(volume.next_epoch(), second.node, epochs));
