@@ -6,6 +6,7 @@ mod remedies;
 use cluster_pb::control::v1::{GetDataSettingsResponse, Volume, VolumePart, WorkOutcome};
 
 use crate::time::{age, ago};
+pub use remedies::{for_missing_copy, for_stalled_copy};
 
 /// One node that is down may concern hundreds of parts.
 const SHOWN_MAX: usize = 20;
@@ -91,7 +92,8 @@ fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Option<String> 
     }
     let Some(second) = &part.second else {
         let why = given(&part.lacks_second).filter(|_| !part.incoming && !part.restoring);
-        return why.map(|why| format!("has no second copy: {why}"));
+        let remedy = for_missing_copy(&volume.name, part);
+        return why.map(|why| format!("has no second copy: {why}; {remedy}"));
     };
     let node = &second.node;
     let why = match given(&second.trouble) {
@@ -99,6 +101,7 @@ fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Option<String> 
         Some(trouble) => format!(": {trouble}"),
         None => String::new(),
     };
+    let remedy = for_stalled_copy(node);
     match second.state.as_str() {
         _ if second.takes_over => None,
         "late" => {
@@ -107,7 +110,11 @@ fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Option<String> 
                 true => format!(
                     "; its home is down: `clusterctl volume takeover --accept-loss {shown}`"
                 ),
-                false => String::new(),
+                false if why.is_empty() => format!(
+                    "; if it stays late, allow more with `clusterctl volume update {} --max-loss DURATION`",
+                    volume.name
+                ),
+                false => format!("; {remedy}"),
             };
             Some(format!("its second copy on {node} is late{old}{why}{way}"))
         }
@@ -115,11 +122,12 @@ fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Option<String> 
             "its home is down, and its second copy on {node} is not whole; wait for the home, or switch \
              it off and restore a backup with `clusterctl volume restore {shown} --home-is-off`"
         )),
-        "filling" if !why.is_empty() => Some(format!(
-            "its second copy on {node} is not whole{why}; see `clusterctl node inspect {node}`, or move the \
-             copy with `clusterctl node drain {node}`"
-        )),
-        _ if second.node_down => Some(format!("its second copy on {node} gets no data{why}")),
+        "filling" if !why.is_empty() => {
+            Some(format!("its second copy on {node} is not whole{why}; {remedy}"))
+        }
+        _ if second.node_down => {
+            Some(format!("its second copy on {node} gets no data{why}; {remedy}"))
+        }
         _ => None,
     }
 }

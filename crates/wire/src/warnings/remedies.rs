@@ -29,6 +29,37 @@ pub(super) fn without_known_backup(volume: &Volume, shown: &str, part: &VolumePa
     ways.join("; ")
 }
 
+/// What the user can do about a part that has no second copy although its volume asks for one.
+pub fn for_missing_copy(volume: &str, part: &VolumePart) -> String {
+    let shown = format!("{volume}/{}", part.name);
+    if part.node_down {
+        format!(
+            "wait for the home, or switch it off and restore a backup with `clusterctl volume restore {shown} \
+             --home-is-off`"
+        )
+    } else if !part.moves_to.is_empty() {
+        format!(
+            "it gets one after the move, whose progress `clusterctl volume inspect {volume}` shows"
+        )
+    } else if part.converting {
+        format!(
+            "if this lasts, take it to a node with btrfs with `clusterctl volume move {shown} NODE`"
+        )
+    } else {
+        format!(
+            "if this lasts, look at `clusterctl node ls` and add or undrain a worker that can hold the copy, or \
+             give up the copy with `clusterctl volume update {volume} --copies 1`"
+        )
+    }
+}
+
+/// What the user can do about a second copy on `node` that receives no data.
+pub fn for_stalled_copy(node: &str) -> String {
+    format!(
+        "see `clusterctl node inspect {node}`, or move the copy with `clusterctl node drain {node}`"
+    )
+}
+
 pub(super) fn failed_rollback(part: &VolumePart) -> Option<String> {
     let (remedy, why) = (given(&part.rollback_remedy)?, &part.restored.as_ref()?.error);
     Some(format!("its rollback failed, and its tasks wait: {why}; {remedy}"))

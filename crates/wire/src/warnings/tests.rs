@@ -41,7 +41,17 @@ fn warnings_about_a_part_name_a_command() {
     let rollback_remedy = "`try again`".to_owned();
     let blocked =
         || VolumePart { uncopied_companions: vec!["log/1".into()], ..with_second("current", "") };
+    let uncopied = || VolumePart { lacks_second: "a reason".into(), ..empty() };
+    let mut silent = with_second("current", "");
+    silent.second.iter_mut().for_each(|second| second.node_down = true);
     for (part, command) in [
+        (uncopied(), "volume update db --copies 1`"),
+        (VolumePart { node_down: true, ..uncopied() }, "db/1 --home-is-off`"),
+        (VolumePart { converting: true, ..uncopied() }, "move db/1 NODE`"),
+        (VolumePart { moves_to: "w3".into(), ..uncopied() }, "volume inspect db`"),
+        (silent, "node drain w2`"),
+        (with_second("late", "no space"), "node drain w2`"),
+        (with_second("late", ""), "volume update db --max-loss"),
         (VolumePart { node_down: true, ..with_second("filling", "") }, "db/1 --home-is-off`"),
         (with_second("filling", "no space"), "node drain w2`"),
         (VolumePart { converting: true, trouble: "full".into(), ..empty() }, "move db/1 NODE`"),

@@ -152,7 +152,8 @@ fn protected(before: &Volume, volume: &Volume) -> Result<Progress<Vec<String>>, 
             if part.lacks_second.is_empty() {
                 return Ok(Progress::Held(format!("{shown}: waits for its second copy")));
             }
-            lacking.push(format!("{shown} has no second copy: {}", part.lacks_second));
+            let remedy = cluster_wire::warnings::for_missing_copy(&volume.name, part);
+            lacking.push(format!("{shown} has no second copy: {}; {remedy}", part.lacks_second));
             continue;
         };
         let copy = format!("{shown}: its second copy on {}", second.node);
@@ -162,7 +163,10 @@ fn protected(before: &Volume, volume: &Volume) -> Result<Progress<Vec<String>>, 
                 Progress::Held(format!("{copy} waits for a node that is down"))
             }
             "" => Progress::At(format!("{copy} is being filled")),
-            trouble => Progress::Held(format!("{copy} gets no data: {trouble}")),
+            trouble => {
+                let remedy = cluster_wire::warnings::for_stalled_copy(&second.node);
+                Progress::Held(format!("{copy} gets no data: {trouble}; {remedy}"))
+            }
         });
     }
     Ok(Progress::Done(lacking))
