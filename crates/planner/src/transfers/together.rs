@@ -51,8 +51,8 @@ fn parts_of_owner(state: &State, volume: &str, part: PartName) -> Vec<PartAt> {
     parts
 }
 
-/// What to record of a worker's report. A failure also ends the moves of the part's companions, and an arrival is left
-/// out until they have arrived too.
+/// Selects the outcomes of a worker's report that the log records. A failure also ends the moves of the part's
+/// companions, and an arrival is left out until they have arrived too.
 pub fn outcomes_to_record(state: &State, reported: &[Copied]) -> Vec<Copied> {
     let groups = LazyCell::new(|| Groups::of(state));
     let has_arrived = |transfer: &Transfer| {
@@ -70,7 +70,8 @@ pub fn outcomes_to_record(state: &State, reported: &[Copied]) -> Vec<Copied> {
             continue;
         };
         let mut others = companions(state, &groups, volume, part);
-        // Other tasks still use these, and their stop may wait until this part's task runs again.
+        // An arrival does not wait for parts that other tasks still use: those tasks may stop only after this
+        // part's task runs again.
         others.retain(|(_, other)| outcome.error.is_some() || !other.is_held());
         let others = others.into_iter().filter_map(|(_, other)| other.transfer.as_ref());
         let mut others = others.filter(|other| other.source.is_none() && other.to == own.to);

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::node::data_dir::DataDir;
 
-/// It is well below a lease, which a restart must not outlast.
+/// This timeout is well below the length of a lease, which a restart of the worker must not outlast.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -54,8 +54,8 @@ impl Shipper {
 
     /// Renews the lease as far as the nodes of all leased copies have answered.
     ///
-    /// The managers may promote a replacement and order it to take over without this node hearing of either. Only the
-    /// node that takes over stops answering, so the silence of any one of them must let the lease expire.
+    /// The managers may promote a replacement and order it to take over while this node is disconnected from them. Only
+    /// the node that takes over stops answering, so the lease must expire when any one of the nodes does not answer.
     fn renew_lease(&self, shipment: &Shipment, sent: Moment) {
         *lock(&shipment.answered) = Some(sent);
         let copies = self.leased().into_iter().filter(|copy| copy.from == shipment.from);
