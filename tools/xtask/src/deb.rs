@@ -59,7 +59,7 @@ pub struct Args {
     /// Only pack, without xz and without checks, into this directory: for `vm-lab up --packages`.
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "check")]
     quick: Option<PathBuf>,
-    /// Build without checking the dependencies for security advisories, which needs the internet. Not for releases.
+    /// Build without checking the dependencies for security advisories. Not for releases.
     #[arg(long)]
     skip_advisories: bool,
 }
@@ -86,7 +86,7 @@ pub fn run(args: &Args) -> Result<()> {
     if args.skip_advisories {
         eprintln!("    {}", dependencies::ADVISORIES_SKIPPED);
     } else {
-        let checked = phases.run("dependencies", dependencies::check_with_advisories);
+        let checked = phases.run("dependencies", || dependencies::check_with_advisories(false));
         checked.context("packages for your own use can be built with --skip-advisories")?;
     }
     phases.run("build", build)?;

@@ -92,7 +92,9 @@ fn main() -> ExitCode {
         Command::Image => image::run(),
         Command::Images(args) => images::run(&args),
         Command::Deb(args) => deb::run(&args),
-        Command::Dependencies { advisories: true } => verify::dependencies::check_with_advisories(),
+        Command::Dependencies { advisories: true } => {
+            verify::dependencies::check_with_advisories(true)
+        }
         Command::Dependencies { advisories: false } => verify::dependencies::check(true),
         Command::Lint => lint::run(),
         Command::VmLab(args) => vm_lab::run(&args),

@@ -2,7 +2,7 @@
 //! advisories.
 //!
 //! cargo-deny comes from conda-forge. The advisory database comes from GitHub, which machines that run the tests may not
-//! reach. So advisories are checked only by [`check_with_advisories`], and the other commands say that they skip them.
+//! reach. So advisories are checked only by [`check_with_advisories`], and the other commands print a notice instead.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use crate::cargo;
 use crate::setup::conda;
 
-/// What a command prints if it leaves out the advisories.
+/// The notice of a command that does not check the advisories.
 pub const ADVISORIES_SKIPPED: &str = "not checked: security advisories, because their database \
     needs the internet; run `cargo xtask dependencies --advisories`";
 
@@ -33,17 +33,32 @@ pub fn check(strictly: bool) -> Result<()> {
     Ok(())
 }
 
-/// Checks everything, and fails unless it can fetch the advisory database.
-pub fn check_with_advisories() -> Result<()> {
-    let program = conda::cargo_deny().context("installing cargo-deny")?;
-    run_all_checks(|arguments| deny(&program, arguments))
+/// Checks everything. Without cargo-deny or the advisory database, it fails if `strictly` is set, and otherwise warns
+/// and checks nothing.
+pub fn check_with_advisories(strictly: bool) -> Result<()> {
+    let program = match conda::cargo_deny().context("installing cargo-deny") {
+        Ok(program) => program,
+        Err(error) => return fail_or_warn(error, strictly),
+    };
+    run_all_checks(strictly, |arguments| deny(&program, arguments))
 }
 
-fn run_all_checks(mut deny: impl FnMut(&[&str]) -> Result<()>) -> Result<()> {
+fn run_all_checks(strictly: bool, mut deny: impl FnMut(&[&str]) -> Result<()>) -> Result<()> {
+    // The fetch comes first, because the other steps may fail without a network too.
+    if let Err(error) = deny(FETCH).context("fetching the advisory database") {
+        return fail_or_warn(error, strictly);
+    }
     // This also downloads the crates, which `--frozen` cannot do.
     deny(POLICY)?;
-    deny(FETCH).context("fetching the advisory database")?;
     deny(ADVISORIES)
+}
+
+fn fail_or_warn(error: anyhow::Error, strictly: bool) -> Result<()> {
+    if strictly {
+        return Err(error);
+    }
+    eprintln!("    warning: {error:#}\n    {ADVISORIES_SKIPPED}");
+    Ok(())
 }
 
 fn deny(program: &Path, arguments: &[&str]) -> Result<()> {
@@ -57,15 +72,25 @@ mod tests {
 
     use super::*;
 
+    /// Whether the check passes if these calls of cargo-deny fail.
+    fn passes(strictly: bool, failing: &[&[&str]]) -> bool {
+        let result = run_all_checks(strictly, |arguments| {
+            ensure!(!failing.contains(&arguments), "cargo-deny failed");
+            Ok(())
+        });
+        result.is_ok()
+    }
+
     #[test]
-    fn the_check_fails_without_the_database_and_for_an_advisory() {
-        for failing in [FETCH, ADVISORIES] {
-            let result = run_all_checks(|arguments| {
-                ensure!(arguments != failing, "cargo-deny failed");
-                Ok(())
-            });
-            assert!(result.is_err(), "{failing:?}");
-        }
+    fn only_the_strict_check_fails_offline() {
+        assert!(!passes(true, &[FETCH]));
+        assert!(passes(false, &[FETCH, POLICY, ADVISORIES]));
+    }
+
+    #[test]
+    fn an_advisory_always_fails_the_check() {
+        assert!(!passes(true, &[ADVISORIES]));
+        assert!(!passes(false, &[ADVISORIES]));
     }
 
     #[test]
