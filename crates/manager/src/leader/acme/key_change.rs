@@ -1,4 +1,4 @@
-//! Replaces the keys of the cluster's ACME accounts (RFC 8555, section 7.3.5). It runs on the manager that a user asks.
+//! Replaces the keys of the cluster's ACME accounts (RFC 8555, section 7.3.5). Any manager can run it.
 //!
 //! The accounts keep their URLs, bindings and authorizations, and no certificate changes. The library reveals the new
 //! key only after the CA has accepted it, so a crash in between leaves an account that the cluster cannot use. So does a
@@ -35,7 +35,7 @@ pub async fn rotate_account_keys(
             directory = old.directory,
             error = result.error,
             discarded = result.discarded,
-            "a user asked for a new key of an ACME account"
+            "attempted to rotate the key of an ACME account"
         );
         results.push(result);
     }
@@ -57,8 +57,8 @@ async fn rotate(host: &Host, accounts: &Accounts, old: &Account, force: bool) ->
                 other => other.text(&old.directory),
             };
             if force {
-                if deactivate(host, accounts, old).await.is_err() {
-                    result.error.push_str("; the account could not be deactivated either");
+                if !deactivate(host, accounts, old).await.unwrap_or(false) {
+                    result.error.push_str("; the account could not be deactivated either, so a stolen key may still work");
                 }
                 result.discarded = store(host, old, None).await.is_ok();
             }
@@ -74,10 +74,13 @@ async fn change_key(host: &Host, accounts: &Accounts, old: &Account) -> Result<S
     Ok(Secret::new(hex::encode(credentials.private_key().secret_pkcs8_der())))
 }
 
-async fn deactivate(host: &Host, accounts: &Accounts, old: &Account) -> Result<(), Failure> {
+/// Returns whether the CA deactivated the account.
+async fn deactivate(host: &Host, accounts: &Accounts, old: &Account) -> Result<bool, Failure> {
     let http = accounts.http(host).await?;
     let loaded = account::load(old, &http).await?;
-    Ok(loaded.deactivate().await?)
+    loaded.deactivate().await?;
+    // The library ignores the status of this response, so a refusal would count as success.
+    Ok(http.last().status.is_success())
 }
 
 /// Replaces the stored account, or removes it.

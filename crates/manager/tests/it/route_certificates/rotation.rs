@@ -62,6 +62,7 @@ async fn the_new_key_of_an_acme_account_is_stored_and_a_lost_account_can_be_disc
         mock.books().scripted.push(("/key-change", refused));
         let result = site.rotate_acme_key(force).await;
         assert!(result.error.contains("JWS verification error"), "{result:?}");
+        assert!(!result.error.contains("could not be deactivated"), "{result:?}");
         assert_eq!(result.discarded, force);
     }
     assert_eq!(site.certificate(APP).await, first);
@@ -69,4 +70,11 @@ async fn the_new_key_of_an_acme_account_is_stored_and_a_lost_account_can_be_disc
     site.next_certificate(&first).await;
     let requests = mock.books().contacts.len();
     assert_eq!(requests, 3, "an account was created and deactivated, and another one created");
+
+    // A CA that no longer accepts the key refuses the deactivation too.
+    for path in ["/key-change", "/account/"] {
+        mock.books().scripted.push((path, problem(400, "malformed", "JWS verification error", "")));
+    }
+    let result = site.rotate_acme_key(true).await;
+    assert!(result.discarded && result.error.contains("could not be deactivated"), "{result:?}");
 }
