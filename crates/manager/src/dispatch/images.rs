@@ -215,11 +215,13 @@ pub fn logins_for_node(state: &State, node: NodeId) -> pb::Logins {
     pb::Logins { logins }
 }
 
-/// Every image that a kept revision of a service names.
+/// Every image that a kept revision of a service or a waiting queued change names.
 pub fn kept(state: &State) -> pb::KeptImages {
     let revisions = state.services().flat_map(|service| service.revisions.values());
-    let images: BTreeSet<String> =
+    let mut images: BTreeSet<String> =
         revisions.map(|revision| with_digest(&revision.task.container)).collect();
+    let waiting = state.queue().filter(|queued| queued.is_waiting());
+    images.extend(waiting.map(|queued| with_digest(&queued.change.spec().task.container)));
     pb::KeptImages { images: images.into_iter().collect() }
 }
 

@@ -230,6 +230,15 @@ fn refuse_used(state: &State, image: &str) -> Result<(), Failure> {
     if let Some(service) = services().find(|service| uses(service, service.revision)) {
         return refuse(service, &format!("needs the image `{image}` wherever it may start"));
     }
+    let mut waiting = state.queue().filter(|queued| queued.is_waiting());
+    if let Some(queued) = waiting.find(|it| is_meant(&wanted, &it.change.spec().task.container)) {
+        let message = format!(
+            "the queued change of service {} needs the image `{image}`: withdraw it with `clusterctl stack cancel`, \
+             or take the image from a single node with --node",
+            queued.name()
+        );
+        return Err(Failure::new(Code::NotNow, message));
+    }
     let may_return =
         |service: &&Service| service.revisions.keys().any(|revision| uses(service, *revision));
     match services().find(may_return) {
@@ -361,7 +370,7 @@ fn broken(status: Status) -> Failure {
 mod tests {
     use std::sync::Arc;
 
-    use cluster_model::testing::service;
+    use cluster_model::testing::{queue_service, service};
     use cluster_model::{Command, apply};
 
     use super::*;
@@ -396,6 +405,18 @@ mod tests {
         let remove = Command::RemoveService { id, at_ms: 3, version: None };
         apply(&mut state, 3, &remove).reply.expect("it is removed");
         refuse_used(&state, "app:1").expect("nobody needs it");
+    }
+
+    #[test]
+    fn the_image_of_a_queued_change_is_neither_removed_nor_pruned() {
+        let mut state = State::default();
+        let mut spec = service("app", 1);
+        spec.task.container.image = "app:2".into();
+        queue_service(&mut state, spec);
+        let refusal = refuse_used(&state, "app:2").expect_err("the change needs it");
+        assert!(refusal.message.contains("queued change of service app"), "{refusal:?}");
+        refuse_used(&state, "app:1").expect("nothing needs it");
+        assert!(kept(&state).images.contains(&"app:2".to_owned()));
     }
 
     #[test]
