@@ -60,9 +60,27 @@ pub async fn remove_network(
 ) -> Result<pb::RemoveNetworkResponse, Failure> {
     let state = context.read(false).await?.state;
     let known = find(&state, &request.network)?;
+    refuse_if_queued(&state, &known.spec.name)?;
     context.propose(Command::RemoveNetwork { id: known.id }).await?;
     tracing::info!(network = known.spec.name, "network removed");
     Ok(pb::RemoveNetworkResponse {})
+}
+
+/// Refuses to remove a network without which a queued change would fail. `apply` does not check this, because its rules
+/// for an existing command cannot change.
+fn refuse_if_queued(state: &State, network: &str) -> Result<(), Failure> {
+    for queued in state.queue().filter(|queued| queued.is_waiting()) {
+        let attachments = &queued.change.spec().task.container.options.networks;
+        if attachments.iter().any(|attachment| attachment.network == network) {
+            let message = format!(
+                "network `{network}` is used by the queued change of service {}, which `clusterctl stack cancel` \
+                 withdraws",
+                queued.name()
+            );
+            return Err(Failure::new(Code::NetworkInUse, message));
+        }
+    }
+    Ok(())
 }
 
 /// Workers that take no task of an encrypted network.
@@ -110,5 +128,25 @@ fn shown(state: &State, network: &Network) -> pb::Network {
         encrypted: network.encrypted(),
         ipv6: network.spec.ipv6,
         tasks: u32::try_from(network.task_count()).unwrap_or(u32::MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_model::spec::Attachment;
+    use cluster_model::testing::{queue_service, service};
+
+    use super::*;
+
+    #[test]
+    fn the_network_of_a_queued_change_is_not_removed() {
+        let mut state = State::default();
+        let mut spec = service("app", 1);
+        let attachment = Attachment { network: "back".into(), aliases: Vec::new() };
+        spec.task.container.options.networks.push(attachment);
+        queue_service(&mut state, spec);
+        let refusal = refuse_if_queued(&state, "back").expect_err("the change needs it");
+        assert_eq!(refusal.code, Code::NetworkInUse);
+        refuse_if_queued(&state, "front").expect("nothing needs it");
     }
 }
