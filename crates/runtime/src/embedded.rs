@@ -62,7 +62,7 @@ const SHIM_PATIENCE: Duration = Duration::from_secs(10);
 /// Why a privileged container is refused.
 const NOT_PRIVILEGED: &str = "this node runs no privileged containers; start its worker with \
                               --allow-privileged, or add single capabilities and devices instead";
-/// Why a toolbox is refused.
+/// The error for a toolbox that its task could trace.
 const TRACEABLE: &str = "the task has SYS_PTRACE and no AppArmor profile, so it could reach the node's files \
                          through a toolbox; use `exec` without `--toolbox`, or drop the capability";
 

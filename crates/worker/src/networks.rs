@@ -19,7 +19,7 @@ pub struct Networks {
     pub networks: BTreeMap<String, ClusterNetwork>,
     pub nodes: BTreeMap<String, NetworkNode>,
     pub services: BTreeMap<String, Named>,
-    /// The least recently changed first. Managers do not send these; see [`remember_removed`].
+    /// Names of removed services, oldest entry first. Managers do not send them; see [`remember_removed`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<RemovedServices>,
 }

@@ -74,7 +74,8 @@ impl State {
 
     /// A copy without the events, if they are the only part of this state that 0.2.0 cannot read.
     pub fn without_events_for_0_2(&self) -> Option<State> {
-        // These options need no format of their own, because every state that has them also has events.
+        // `State::format` ignores these options of 0.3.0, and must go on doing so: the format is part of the stored bytes,
+        // on which all releases have to agree. 0.2.0 refuses a state that has them.
         let has_newer_option = |task: &TaskSpec| {
             let options = &task.container.options;
             options.docker_socket.is_some() || options.log.keep_off

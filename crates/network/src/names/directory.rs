@@ -30,7 +30,7 @@ pub struct RemovedNames {
     pub application: String,
     /// The network's id.
     pub network: String,
-    /// Without the application: `db` for `db.shop`.
+    /// The names omit the application: `db` for `db.shop`.
     pub names: Vec<String>,
 }
 

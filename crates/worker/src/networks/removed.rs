@@ -21,11 +21,11 @@ pub struct RemovedServices {
     pub stack: String,
     /// The network's name, which stays the same if the network is created again.
     pub network: String,
-    /// The most recently removed last.
+    /// The names are in the order of their removal.
     pub names: Vec<String>,
 }
 
-/// Adds to `newer` what `older` remembers, and the names of the services that have left a network since `older`.
+/// Adds to `newer` the removed names of `older`, and the names of the services that have left a network since `older`.
 /// Returns whether `newer` changed.
 pub fn remember_removed(newer: &mut Arc<Networks>, older: &Networks) -> bool {
     let mut removed = older.removed.clone();
@@ -61,7 +61,7 @@ pub fn remember_removed(newer: &mut Arc<Networks>, older: &Networks) -> bool {
     is_changed
 }
 
-/// `shop_db` and `db`.
+/// Returns the full and the short name of a service, such as `shop_db` and `db`.
 fn own_names(service: &Named, stack: &str) -> Vec<String> {
     let short = service.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
     std::iter::once(service.name.as_str()).chain(short).map(str::to_owned).collect()

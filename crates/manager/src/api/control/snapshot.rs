@@ -38,8 +38,8 @@ pub async fn save_snapshot(
     tokio::task::spawn_blocking(move || {
         let mut parts = PartWriter { sender, buffer: Vec::with_capacity(CHUNK), bytes: 0 };
         let at = (view.term, view.applied_index);
-        // The client of 0.2.0 discards a file that it cannot decode. That of 0.3.0 saves any state but sends the same
-        // request, so a state that 0.2.0 could not read anyway is sent whole instead of being refused.
+        // The client of 0.2.0 discards a file that it cannot decode. The client of 0.3.0 saves any state but sends the
+        // same request, so a state that 0.2.0 could not read anyway is sent whole instead of being refused.
         let reduced = if request.any_format { None } else { view.state.without_events_for_0_2() };
         let state = reduced.as_ref().unwrap_or(&view.state);
         let written = Header::of(state, at, date_ms(), env!("CARGO_PKG_VERSION"))
