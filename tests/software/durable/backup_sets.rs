@@ -38,7 +38,7 @@ fn two_volumes_of_a_task_agree_after_a_restore() {
     let site = Site::up("data-sets", 1, &["sqlite"]);
     site.back_up_to(&s3.open(site.lab()), S3::CREDENTIALS);
     back_up_pair(&site);
-    let restored = site.json("volume restore b --yes");
+    let restored = site.json("volume restore b --together --yes");
     assert_pair_agrees(&site);
     assert_eq!(restored["partners"][0]["part"], "a/1", "{restored}");
     assert!(restored["partners"][0]["set_aside"].is_string(), "{restored}");

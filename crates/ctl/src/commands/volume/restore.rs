@@ -28,7 +28,7 @@ use crate::output::Format;
 #[command(
     after_help = "Without --at, --backup or --snapshot it takes the newest backup. It first says what that costs, and \
                   asks. What the part holds is set aside for 7 days under a name such as db/1~7, and `volume restore \
-                  db/1~7` brings it back. Volumes that were backed up as a set are restored together. Ctrl-C detaches."
+                  db/1~7` brings it back. Other volumes keep their data unless you add --together. Ctrl-C detaches."
 )]
 pub struct Args {
     /// Such as db/1, or db/1~7 for what was set aside; the volume's name alone if it has one part
@@ -51,9 +51,9 @@ pub struct Args {
     #[arg(long = "as", value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
     as_volume: Option<String>,
 
-    /// Restore only this part, and not the other volumes of its backup set
-    #[arg(long)]
-    alone: bool,
+    /// Also restore the other volumes of the backup's set, so that all have the data of one moment
+    #[arg(long, conflicts_with_all = ["snapshot", "as_volume", "cancel"])]
+    together: bool,
 
     /// The node that gets a backup and is the home afterwards (default: the home, or any node that fits if it is gone)
     #[arg(long, conflicts_with = "snapshot")]
@@ -107,8 +107,9 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let volumes = all(false, false, invocation).await?;
     let (shown, earlier, members) = Earlier::find(args, named, aside, &volumes, invocation).await?;
     let target = Target::of(shown, &volumes);
-    let mut costs = costs::of(args, &target, &earlier, invocation.clock.now_ms())?;
-    costs.extend(set::costs(args, &target, &members, &volumes, invocation.clock.now_ms())?);
+    let now_ms = invocation.clock.now_ms();
+    let mut costs = costs::of(args, &target, &earlier, now_ms)?;
+    costs.extend(set::costs(args, &target, &earlier, &members, &volumes, now_ms)?);
     // A new volume stops nobody and replaces nothing.
     let consent = Consent { yes: args.consent.yes || args.as_volume.is_some() };
     consent.ask(&mut invocation.printer, &costs)?;

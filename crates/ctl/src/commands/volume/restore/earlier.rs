@@ -49,11 +49,15 @@ pub fn parted(args: &Args) -> Result<(&str, Option<u64>), Error> {
             format!("`{text}` names the data already: leave out --at, --backup and --snapshot");
         return Err(Error::usage(message));
     }
+    if args.together {
+        let message = format!("`{text}` is set-aside data, which is restored one part at a time");
+        return Err(Error::usage(message).hint("leave out --together"));
+    }
     Ok((part, Some(number)))
 }
 
 impl Earlier {
-    /// With the part's full name, and the other members of the backup's set.
+    /// Also returns the part's full name and, with `--together`, the other members of the backup's set.
     pub async fn find(
         args: &Args,
         named: &str,
@@ -90,8 +94,15 @@ impl Earlier {
             }
             _ => backup,
         };
-        let members = partners.members(&backup).map_err(|why| {
-            Error::refused(why).hint(format!("add --alone to restore only {}", stored.part))
+        let members = match args.together && backup.set.is_empty() {
+            true => Err(format!("backup {} of {} belongs to no set", backup.id, stored.part)),
+            false => partners.members(&backup),
+        };
+        let members = members.map_err(|why| {
+            Error::refused(why).hint(format!(
+                "choose another one with --backup, or leave out --together to restore only {}",
+                stored.part
+            ))
         })?;
         Ok((stored.part, Self::Backup(backup), members))
     }

@@ -1,4 +1,4 @@
-//! The other members of a backup set, which are restored together with the part that the user names.
+//! The other members of a backup set, which `--together` restores with the part that the user names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,8 @@ impl Member {
 }
 
 impl Partners {
-    /// Leaves out parts that no longer exist, because nothing can be restored into them.
+    /// Returns no partners without `--together`, because scripts rely on a restore changing only the named part. Parts
+    /// that no longer exist are left out, because nothing can be restored into them.
     pub async fn read(
         args: &Args,
         own: &ListBackupsResponse,
@@ -36,7 +37,7 @@ impl Partners {
         invocation: &mut Invocation,
     ) -> Result<Self, Error> {
         let mut partners = Self::default();
-        if args.alone || args.as_volume.is_some() {
+        if !args.together {
             return Ok(partners);
         }
         let names: BTreeSet<String> = own.backups.iter().flat_map(|it| it.set.clone()).collect();
@@ -44,14 +45,14 @@ impl Partners {
             if name == own.part || Target::of(name.clone(), volumes).part.is_none() {
                 continue;
             }
-            let hint = format!("add --alone to restore {} without {name}", own.part);
+            let hint = format!("leave out --together to restore {} without {name}", own.part);
             let stored = backups::stored(&name, volumes, invocation).await;
             partners.0.insert(name, stored.map_err(|error| error.hint(hint))?.backups);
         }
         Ok(partners)
     }
 
-    /// The other members of the backup's set, or which one is missing.
+    /// Returns the other members of the backup's set. The error names a member that is missing.
     pub fn members(&self, backup: &Backup) -> Result<Vec<Member>, String> {
         let mut members = Vec::new();
         for (shown, theirs) in self.0.iter().filter(|(shown, _)| backup.set.contains(shown)) {
@@ -65,10 +66,11 @@ impl Partners {
     }
 }
 
-/// What the restore does to the other members, and which volumes of the same services it leaves as they are.
+/// Describes the effect on the other members, and names the related volumes that keep their data.
 pub fn costs(
     args: &Args,
     target: &Target,
+    earlier: &Earlier,
     members: &[Member],
     volumes: &[Volume],
     now_ms: u64,
@@ -80,14 +82,23 @@ pub fn costs(
             (Target::of(shown.clone(), volumes), Earlier::Backup(backup.clone()));
         lines.extend(costs::of(args, &other, &earlier, now_ms)?);
     }
-    if !members.is_empty() {
-        lines.push(format!(
-            "These volumes were backed up as a set, and are restored together; --alone restores only {}.",
-            target.shown
-        ));
+    let mut partners: Vec<&str> = Vec::new();
+    if let Earlier::Backup(backup) = earlier {
+        let exists = |name: &str| Target::of(name.to_owned(), volumes).part.is_some();
+        partners.extend(backup.set.iter().map(String::as_str));
+        partners.retain(|name| *name != target.shown && exists(name));
+        if !args.together && !partners.is_empty() {
+            lines.push(format!(
+                "warning: this backup belongs to a set with {others}, but only {shown} is restored, so their data may \
+                 not match; `clusterctl volume restore {shown} --backup {id} --together` restores the whole set.",
+                others = partners.join(", "),
+                shown = target.shown,
+                id = backup.id
+            ));
+        }
     }
     for volume in volumes.iter().filter(|volume| volume.name != own.name) {
-        let is_member = members.iter().any(|member| part(&member.shown).0 == volume.name);
+        let is_member = partners.iter().any(|name| part(name).0 == volume.name);
         let shared = volume.services.iter().find(|service| own.services.contains(service));
         if let Some(service) = shared.filter(|_| !is_member) {
             lines.push(format!(

@@ -11,7 +11,8 @@ use super::story::{NOW_MS, backup, has};
 use crate::testing::fake::Script;
 use crate::testing::{Ran, run};
 
-/// The newest set lacks its backup of `log`. Also returns the ids of the backups that the managers were asked for.
+/// The newest set lacks its backup of `log`, and `aa00` belongs to no set. Also returns the ids of the backups that the
+/// managers were asked for.
 fn restore(arguments: &str) -> (Ran, Vec<String>) {
     let volume = |name: &str| Volume {
         name: name.into(),
@@ -25,7 +26,9 @@ fn restore(arguments: &str) -> (Ran, Vec<String>) {
             let set = vec!["db/1".to_owned(), "log/1".to_owned()];
             let member = |id: &str, age_ms: u64| Backup { set: set.clone(), ..backup(id, age_ms) };
             let backups = match request.volume.as_str() {
-                "db" => vec![member("aa01", 120_000), member("aa02", 60_000)],
+                "db" => {
+                    vec![backup("aa00", 180_000), member("aa01", 120_000), member("aa02", 60_000)]
+                }
                 _ => vec![member("bb01", 120_000)],
             };
             let part = format!("{}/1", request.volume);
@@ -52,20 +55,34 @@ fn restore(arguments: &str) -> (Ran, Vec<String>) {
 }
 
 #[test]
-fn a_restore_takes_the_newest_complete_set() {
-    let (ran, ids) = restore("db");
-    assert_eq!(ids, ["aa01", "bb01"], "{}", ran.err);
-    has(&ran.err, &["Skipping a newer backup", "log/1 goes back to backup bb01", "--alone"]);
-    assert_eq!(restore("log").1, ["bb01", "aa01"]);
+fn a_restore_changes_only_the_named_volume_and_names_the_command_for_its_set() {
+    let (ran, ids) = restore("log");
+    assert_eq!(ids, ["bb01"], "{}", ran.err);
+    let command = "`clusterctl volume restore log/1 --backup bb01 --together`";
+    has(&ran.err, &["belongs to a set with db/1", command]);
+    assert_eq!(restore("db").1, ["aa02"]);
+    assert_eq!(restore("db --as trial").1, ["aa02"]);
+    let (ran, _) = restore("db --backup aa00");
+    has(&ran.err, &["postgres also uses log, which keeps its present data"]);
 }
 
 #[test]
-fn a_member_of_an_incomplete_set_is_restored_only_alone() {
-    let (ran, ids) = restore("db --backup aa02");
-    assert!(ran.code == 1 && ids.is_empty(), "{}", ran.err);
-    has(&ran.err, &["lacks its backup of log/1", "--alone"]);
-    let (ran, ids) = restore("db --alone");
-    assert_eq!(ids, ["aa02"], "{}", ran.err);
-    has(&ran.err, &["postgres also uses log, which keeps its present data"]);
-    assert_eq!(restore("db --as trial").1, ["aa02"]);
+fn together_takes_the_newest_complete_set() {
+    let (ran, ids) = restore("db --together");
+    assert_eq!(ids, ["aa01", "bb01"], "{}", ran.err);
+    has(&ran.err, &["Skipping a newer backup", "log/1 goes back to backup bb01"]);
+    assert_eq!(restore("log/1 --backup bb01 --together").1, ["bb01", "aa01"]);
+}
+
+#[test]
+fn together_refuses_data_without_a_complete_set() {
+    for (arguments, code, reason) in [
+        ("db --backup aa02", 1, "lacks its backup of log/1"),
+        ("db --backup aa00", 1, "belongs to no set"),
+        ("db/1~7", 2, "one part at a time"),
+    ] {
+        let (ran, ids) = restore(&format!("{arguments} --together"));
+        assert!(ran.code == code && ids.is_empty(), "{}", ran.err);
+        has(&ran.err, &[reason, "leave out --together"]);
+    }
 }
