@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -194,10 +193,8 @@ fn fill_0_3_0(ctl: &Ctl<'_>) {
 
     // The only directory to which the confined manager can write.
     let backups = ctl.cluster.lab().data_path(MANAGER).join("backups");
-    let manager_data = fs::metadata(ctl.cluster.lab().data_path(MANAGER)).expect("its data folder");
-    fs::create_dir(&backups).expect("created");
-    chown(&backups, Some(manager_data.uid()), Some(manager_data.gid())).expect("owner changed");
     ctl.good(&format!("cluster update --backup-to {}", backups.display()));
+    // If a worker came first, it would create the directory as root.
     until("the state has a backup", SOON, || match &ctl.json("cluster info")["data"] {
         data if data["state_backup_at_ms"].is_number() => Ok(()),
         data => Err(data.to_string()),

@@ -21,7 +21,7 @@ mod target;
 mod version;
 
 pub use error::Error;
-pub use mounts::unmounted_share;
+pub use mounts::check_mounted;
 pub use repository::{Keep, Repository};
 pub use snapshot::{Label, Set, Snapshot};
 pub use target::{Invalid, Target};

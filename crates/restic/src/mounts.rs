@@ -1,25 +1,70 @@
-//! Finds network shares that are not mounted. A repository below one would be created on the machine's own disk.
+//! Detects storage that is not mounted. restic would create a repository on the machine's own disk in its place.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Returns a mount point at or above an existing directory that is in `/etc/fstab` but is not mounted. Blocking.
-pub fn unmounted_share(directory: &Path) -> io::Result<Option<PathBuf>> {
-    let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    Ok(missing_mount(&directory.canonicalize()?, &fstab, &mounts).map(Path::to_owned))
+/// Fails if the storage of a local repository is known to be absent from `machine`: a configured mount point at or above
+/// it is not mounted, or the directory `with_backups` is missing. Otherwise restic may create all missing directories.
+/// Blocking.
+pub fn check_mounted(
+    repository: &Path,
+    with_backups: Option<&Path>,
+    machine: &str,
+) -> io::Result<()> {
+    let resolve = |ancestor: &Path| {
+        Some(ancestor.canonicalize().ok()?.join(repository.strip_prefix(ancestor).ok()?))
+    };
+    let resolved = repository.ancestors().find_map(resolve).unwrap_or_default();
+    let configured = configured_mounts(Path::new("/etc"));
+    if let Ok(mounts) = fs::read_to_string("/proc/self/mounts")
+        && let Some(point) = missing_mount(&resolved, &configured, &mounts)
+    {
+        return Err(io::Error::other(format!(
+            "{} is in /etc/fstab or in a mount unit, but is not mounted on {machine}; mount it, so that backups do \
+             not go to the machine's own disk",
+            point.display()
+        )));
+    }
+    // Other errors, such as missing permissions, are reported when restic runs.
+    match with_backups.filter(|directory| matches!(directory.try_exists(), Ok(false))) {
+        Some(directory) => Err(io::Error::other(format!(
+            "{}, which had backups, is missing on {machine}; mount that storage there, or create the directory to \
+             start without them",
+            directory.display()
+        ))),
+        None => Ok(()),
+    }
 }
 
-/// Returns a mount point at or above `target` that `fstab` lists and `mounts` lacks.
-fn missing_mount<'a>(target: &Path, fstab: &'a str, mounts: &str) -> Option<&'a Path> {
-    fn mount_points(table: &str) -> impl Iterator<Item = &Path> {
-        let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-        entries.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new)
+/// Returns the mount points of `fstab` and of the administrator's systemd mount units.
+fn configured_mounts(etc: &Path) -> Vec<PathBuf> {
+    let fstab = fs::read_to_string(etc.join("fstab")).unwrap_or_default();
+    let mut points: Vec<PathBuf> = mount_points(&fstab).collect();
+    for entry in fs::read_dir(etc.join("systemd/system")).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if path.extension().is_some_and(|extension| extension == "mount") {
+            let unit = fs::read_to_string(path).unwrap_or_default();
+            let point = unit.lines().find_map(|line| line.trim().strip_prefix("Where="));
+            points.extend(point.map(PathBuf::from));
+        }
     }
-    mount_points(fstab)
-        .filter(|point| target.starts_with(point) && point.parent().is_some())
-        .find(|point| !mount_points(mounts).any(|mounted| mounted == *point))
+    points
+}
+
+/// Parses a table in the format of fstab(5).
+fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let points = entries.filter_map(|line| line.split_whitespace().nth(1));
+    points.map(|point| PathBuf::from(point.replace("\\040", " ")))
+}
+
+/// Returns a configured mount point at or above `path` that the table `mounts` lacks.
+fn missing_mount<'a>(path: &Path, configured: &'a [PathBuf], mounts: &str) -> Option<&'a Path> {
+    let points = configured.iter().map(PathBuf::as_path);
+    points
+        .filter(|point| path.starts_with(point) && point.parent().is_some())
+        .find(|point| !mount_points(mounts).any(|mounted| mounted.as_path() == *point))
 }
 
 #[cfg(test)]
@@ -28,10 +73,31 @@ mod tests {
 
     #[test]
     fn unmounted_share_above_the_target_is_found() {
+        let etc = tempfile::tempdir().unwrap();
         let fstab = "/dev/a / ext4\n#old:/ /srv nfs\nnas:/b /srv/share/ nfs\n/dev/b none swap\n";
-        let missing = |target: &str, mounts: &str| missing_mount(Path::new(target), fstab, mounts);
+        fs::write(etc.path().join("fstab"), fstab).unwrap();
+        let units = etc.path().join("systemd/system");
+        fs::create_dir_all(&units).unwrap();
+        fs::write(units.join("nas.mount"), "[Mount]\nWhere=/my nas\n").unwrap();
+        let configured = configured_mounts(etc.path());
+        let missing =
+            |path: &str, mounts: &str| missing_mount(Path::new(path), &configured, mounts);
         assert_eq!(missing("/srv/share/backups", ""), Some(Path::new("/srv/share")));
         assert_eq!(missing("/srv/share/backups", "nas:/b /srv/share nfs4 rw 0 0\n"), None);
         assert_eq!(missing("/srv/shared", ""), None);
+        assert_eq!(missing("/my nas/backups", ""), Some(Path::new("/my nas")));
+        assert_eq!(missing("/my nas/backups", "nas:/c /my\\040nas nfs4 rw 0 0\n"), None);
+    }
+
+    #[test]
+    fn missing_directory_is_refused_only_if_it_had_backups() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("new/backups");
+        let repository = target.join("state");
+        check_mounted(&repository, None, "worker-1").unwrap();
+        let error = check_mounted(&repository, Some(&target), "worker-1").unwrap_err().to_string();
+        assert!(error.contains("backups, which had backups, is missing on worker-1"), "{error}");
+        fs::create_dir_all(&target).unwrap();
+        check_mounted(&repository, Some(&target), "worker-1").unwrap();
     }
 }

@@ -8,6 +8,7 @@ mod schedule;
 mod storage;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::Path;
 
 use anyhow::Context as _;
 use cluster_archive::Header;
@@ -18,7 +19,7 @@ use cluster_model::volume::change::DataChange;
 use cluster_model::volume::protection::{DataSettings, state_repository};
 use cluster_model::{Command, State};
 use cluster_raft::View;
-use cluster_restic::{Error, Repository, Snapshot, Target};
+use cluster_restic::{Error, Repository, Snapshot, Target, check_mounted};
 use tokio::task::JoinSet;
 
 pub use self::sandbox::temporary_directory;
@@ -115,8 +116,13 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
         sandbox::refuse_private_tmp(&directory.to_string_lossy())?;
     }
     if let Some(path) = target.path() {
-        let (path, has_backups) = (path.to_owned(), settings.state_backup_at_ms > 0);
-        context.background.run(move || storage::check_mounted(&path, has_backups)).await??;
+        let with_backups = match settings.state_backup_at_ms {
+            0 => path.parent().filter(|_| view.state.target_has_backups()),
+            _ => Some(path),
+        };
+        let (path, with_backups) = (path.to_owned(), with_backups.map(Path::to_owned));
+        let check = move || check_mounted(&path, with_backups.as_deref(), "the leader");
+        context.background.run(check).await??;
     }
     let key = settings.backup_key.clone().context("the cluster has no key for backups")?;
     let is_separate = settings.separate_passwords;
@@ -149,8 +155,8 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a warning if another cluster has stored its state lately. Every cluster does so at least once an hour. What
-/// was stored before this cluster's recovery does not count.
+/// Returns a warning if another cluster has stored its state lately. Every cluster does so at least once an hour. States
+/// from before this cluster's recovery do not count.
 fn second_writer(
     settings: &DataSettings,
     host: &str,

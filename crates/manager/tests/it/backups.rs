@@ -168,11 +168,18 @@ async fn credentials_that_do_not_fit_are_refused_and_a_failure_is_recorded() {
 }
 
 #[tokio::test]
-async fn state_backup_does_not_create_a_missing_target_directory() {
-    let cluster = Cluster::new().await;
+async fn state_backup_creates_a_new_target_directory_but_not_one_that_had_backups() {
+    let mut cluster = Cluster::new().await;
     let folder = backup_directory().unwrap();
     let share = folder.path().join("share");
     cluster.control(0).update_data_settings(target(share.to_str().unwrap(), None)).await.unwrap();
+    let is_stored = async || (settings(&cluster).await.state_backup_at_ms > 0).then_some(());
+    eventually("a stored state", is_stored).await;
+    cluster.managers[0].kill();
+    fs::rename(&share, folder.path().join("unmounted")).unwrap();
+    // A new leader stores the state at once.
+    cluster.managers[0].start_again(&[]);
+    eventually("a leader", async || cluster.info(0).await).await;
     let has_failed =
         async || Some(settings(&cluster).await).filter(|it| !it.state_backup_error.is_empty());
     let failed = eventually("a failure", has_failed).await;

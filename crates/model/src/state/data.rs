@@ -28,6 +28,12 @@ impl State {
         self.data().map_or(&NO_SETTINGS, |tables| &tables.settings.0)
     }
 
+    /// Whether the state or any part has a backup at the present target, whose directory must therefore exist.
+    pub fn target_has_backups(&self) -> bool {
+        let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
+        self.data_settings().state_backup_at_ms > 0 || parts.any(|part| part.backups.last.is_some())
+    }
+
     /// Some volume may have a second copy, snapshots or backups.
     pub fn has_had_protection(&self) -> bool {
         self.data().is_some()

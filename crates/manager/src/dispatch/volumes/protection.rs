@@ -134,6 +134,7 @@ fn back_up(state: &State, part: Named<'_>, node: NodeId) -> Option<pb::BackUpPar
         subset: kept.backups.checks % CHECK_SUBSETS + 1,
         newest: kept.backups.last.as_ref().map(|last| last.id.clone()).unwrap_or_default(),
         set: run.set.iter().map(ToString::to_string).collect(),
+        target_has_backups: state.target_has_backups(),
     })
 }
 

@@ -1,38 +1,13 @@
-//! Writes the state to its repository: the check for a share that is not mounted, and the retention.
+//! Writes the state to its repository, and applies the retention.
 
-use std::path::Path;
-
-use anyhow::{bail, ensure};
 use cluster_daemon::chain;
-use cluster_restic::{Error, Keep, Label, Repository, Snapshot, unmounted_share};
+use cluster_restic::{Error, Keep, Label, Repository, Snapshot};
 
 use super::{FILE, METHOD};
 
 const KEEP: Keep = Keep { last: 10, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
-/// Pruning costs more than storing, so it waits until there are so many.
+/// Pruning costs more than storing, so it waits until the cluster has this many snapshots.
 const SNAPSHOTS_MAX: usize = 60;
-
-/// Fails if restic would write to the manager's own disk because a share is not mounted. Blocking.
-pub fn check_mounted(repository: &Path, has_backups: bool) -> anyhow::Result<()> {
-    let target = repository.parent().unwrap_or(repository);
-    if let Ok(Some(point)) = unmounted_share(target) {
-        bail!("{} is in /etc/fstab but is not mounted on the leader; mount it", point.display());
-    }
-    // Other errors, such as missing permissions, are reported when restic runs.
-    let is_missing = |path: &Path| matches!(path.try_exists(), Ok(false));
-    ensure!(
-        !is_missing(target),
-        "the backup target {} is missing on the leader; mount that storage on all managers, or create the directory",
-        target.display()
-    );
-    ensure!(
-        !(has_backups && is_missing(repository)),
-        "{}, which had the earlier backups, is missing on the leader; mount that storage on all managers, or create \
-         the directory to begin a new repository",
-        repository.display()
-    );
-    Ok(())
-}
 
 /// Stores the state and applies the retention. If the target is full, it applies the retention first and tries again.
 pub async fn store(
@@ -68,21 +43,6 @@ mod tests {
     use cluster_restic::Target;
 
     use super::*;
-
-    #[test]
-    fn repository_is_not_created_where_a_share_is_missing() {
-        let directory = tempfile::tempdir().unwrap();
-        let target = directory.path().join("share");
-        let repository = target.join("state");
-        let refusal =
-            |has_backups| check_mounted(&repository, has_backups).unwrap_err().to_string();
-        assert!(refusal(false).contains("share is missing on the leader"));
-        std::fs::create_dir(&target).unwrap();
-        check_mounted(&repository, false).unwrap();
-        assert!(refusal(true).contains("which had the earlier backups"));
-        std::fs::create_dir(&repository).unwrap();
-        check_mounted(&repository, true).unwrap();
-    }
 
     #[tokio::test]
     async fn retention_frees_a_full_target() {

@@ -1,6 +1,5 @@
 //! Makes a backup, and forgets those that are no longer kept.
 
-use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -9,7 +8,7 @@ use cluster_model::volume::backups::Method;
 use cluster_model::volume::restoring::ASIDE_MS;
 use cluster_pb::control::v1::Backup;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_restic::{Error, Keep, Label, Repository, Snapshot};
+use cluster_restic::{Error, Keep, Label, Repository, Snapshot, check_mounted};
 use futures::FutureExt as _;
 
 use super::checking::{larger_size_advice, volume_capacity};
@@ -26,7 +25,7 @@ pub(super) struct Stored {
     pub method: Method,
 }
 
-/// A repository that has answered.
+/// A repository that was opened and listed.
 pub(super) struct Opened {
     pub repository: Repository,
     pub host: String,
@@ -53,9 +52,10 @@ impl Job {
         let (repository, host) = repository(node, item.repository.as_ref())?;
         let repository = if item.stopped { repository } else { repository.stepping_back() };
         if let Some(folder) = repository.target().path() {
+            let with_backups = directory_with_backups(folder, item).map(Path::to_owned);
             let (folder, name) = (folder.to_owned(), node.name.clone());
-            let has_backups = !item.newest.is_empty();
-            self.while_wanted(blocking(move || need_folder(&folder, &name, has_backups))).await?;
+            let check = move || check_mounted(&folder, with_backups.as_deref(), &name);
+            self.while_wanted(blocking(check)).await?;
         }
         let target = repository.target().clone();
         self.while_wanted(blocking(move || target.check_persistent())).await?;
@@ -181,32 +181,13 @@ impl Job {
     }
 }
 
-/// Where a share is not mounted, a new repository would be made on the node's own disk, and all would seem well.
-fn need_folder(folder: &Path, node: &str, has_backups: bool) -> io::Result<()> {
-    if folder.try_exists()? {
-        return Ok(());
-    }
-    if has_backups {
-        return Err(io::Error::other(format!(
-            "{}, which had its backups, is missing on {node}; mount that storage there, or create the folder to begin anew",
-            folder.display()
-        )));
+/// Returns the innermost directory that must exist because the managers know of backups in it.
+fn directory_with_backups<'a>(repository: &'a Path, item: &pb::BackUpPart) -> Option<&'a Path> {
+    if !item.newest.is_empty() {
+        return Some(repository);
     }
     // The repository of a part is TARGET/volumes/VOLUME/PART.
-    let target = folder.ancestors().nth(3).unwrap_or(folder);
-    if !target.try_exists()? {
-        return Err(io::Error::other(format!(
-            "the backup target {} is missing on {node}; mount that storage there, or create the directory",
-            target.display()
-        )));
-    }
-    match cluster_restic::unmounted_share(target)? {
-        Some(point) => Err(io::Error::other(format!(
-            "{} is in /etc/fstab but is not mounted on {node}; mount it, so that backups do not go to the node's own disk",
-            point.display()
-        ))),
-        None => Ok(()),
-    }
+    repository.ancestors().nth(3).filter(|_| item.target_has_backups)
 }
 
 async fn apply_retention(
@@ -273,13 +254,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_backup_needs_an_existing_target_directory() {
-        let directory = tempfile::tempdir().expect("created");
-        let target = directory.path().join("share");
-        let repository = target.join("volumes/db/1");
-        let refused = need_folder(&repository, "worker-1", false).expect_err("refused");
-        assert!(refused.to_string().contains("share is missing on worker-1"), "{refused}");
-        std::fs::create_dir(&target).expect("created");
-        need_folder(&repository, "worker-1", false).expect("accepted");
+    fn first_backup_needs_the_target_directory_only_if_that_has_other_backups() {
+        let repository = Path::new("/share/volumes/db/1");
+        let needed = |newest: &str, target_has_backups: bool| {
+            let newest = newest.to_owned();
+            let item = pb::BackUpPart { newest, target_has_backups, ..Default::default() };
+            directory_with_backups(repository, &item)
+        };
+        assert_eq!(needed("", false), None);
+        assert_eq!(needed("", true), Some(Path::new("/share")));
+        assert_eq!(needed("0123abcd", false), Some(repository));
     }
 }
