@@ -27,7 +27,10 @@ pub fn of_settings(
     }
     let (why, at_ms) = (&data.state_backup_error, data.state_backup_at_ms);
     if !why.is_empty() {
-        return Some(format!("the last backup of the cluster's state failed: {why}"));
+        return Some(format!(
+            "the last backup of the cluster's state failed: {why}; it is tried again, and \
+             `clusterctl cluster snapshot save FILE` saves the state meanwhile"
+        ));
     }
     (at_ms > 0 && now_ms.saturating_sub(at_ms) > STATE_OVERDUE_MS).then(|| {
         let last = ago(at_ms, now_ms);
@@ -146,8 +149,8 @@ fn of_backups(shown: &str, part: &VolumePart, now_ms: u64) -> Vec<String> {
     });
     let all = [
         overdue.map(|text| format!("{text}; `clusterctl volume backup {shown}` makes one now")),
-        failed("its last backup", backup.backed_up.as_ref()),
-        failed("the last check of its backups", backup.checked.as_ref()),
+        failed("its last backup", backup.backed_up.as_ref()).map(|text| format!("{text}; `clusterctl volume backup {shown}` tries again")),
+        failed("the last check of its backups", backup.checked.as_ref()).map(|text| format!("{text}; `clusterctl volume verify {shown}` checks again")),
         // It is tried again, and tasks wait.
         failed("its restore", part.restored.as_ref().filter(|_| part.restoring)).map(|text| {
             format!(

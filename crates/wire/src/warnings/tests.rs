@@ -38,6 +38,8 @@ fn warnings_about_a_part_name_a_command() {
     let empty = VolumePart::default;
     let restored = || Some(WorkOutcome { error: "no space".into(), ..Default::default() });
     let backups = Some(PartBackups { overdue: true, ..Default::default() });
+    let failed_backup = Some(PartBackups { backed_up: restored(), ..Default::default() });
+    let failed_check = Some(PartBackups { checked: restored(), ..Default::default() });
     let rollback_remedy = "`try again`".to_owned();
     let blocked =
         || VolumePart { uncopied_companions: vec!["log/1".into()], ..with_second("current", "") };
@@ -56,6 +58,8 @@ fn warnings_about_a_part_name_a_command() {
         (with_second("filling", "no space"), "node drain w2`"),
         (VolumePart { converting: true, trouble: "full".into(), ..empty() }, "move db/1 NODE`"),
         (VolumePart { backups, ..empty() }, "volume backup db/1`"),
+        (VolumePart { backups: failed_backup, ..empty() }, "volume backup db/1`"),
+        (VolumePart { backups: failed_check, ..empty() }, "volume verify db/1`"),
         (VolumePart { restoring: true, restored: restored(), ..empty() }, "db/1 --backup ID`"),
         (VolumePart { rollback_remedy, restored: restored(), ..empty() }, "no space; `try again`"),
         (blocked(), "volume update log --copies 2`"),

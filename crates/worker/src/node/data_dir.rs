@@ -144,6 +144,11 @@ impl DataDir {
         self.parts().join(volume).join(format!("{part}-{epoch}"))
     }
 
+    /// Returns the volume's name in a path that [`Self::part`] returned.
+    pub fn volume_name(copy: &Path) -> Option<&str> {
+        Some(copy.parent()?.file_name()?.to_str()?.rsplit_once('-')?.0)
+    }
+
     pub fn backups(&self) -> PathBuf {
         self.root.join("backups")
     }

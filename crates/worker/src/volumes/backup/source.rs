@@ -12,6 +12,7 @@ use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 
+use crate::node::data_dir::DataDir;
 use crate::volumes::claims::Claim;
 use crate::volumes::file_systems::{Form, Kind};
 use crate::volumes::subvolumes::{Shelf, Subvolumes};
@@ -60,7 +61,7 @@ pub fn mount(
     if file_systems.kind(copy)?.is_none() {
         return Err(missing(volumes, &sized::kept(copy, form.size_bytes)));
     }
-    let explain = |error| explain_full(error, &volumes.node.name);
+    let explain = |error| explain_full(error, copy, &volumes.node.name);
     let kind = file_systems.mount(claim, form).map_err(explain)?;
     if kind == Kind::Btrfs {
         // An interrupted attempt may have left its snapshot.
@@ -73,7 +74,7 @@ pub fn mount(
 /// meanwhile, so slow work belongs in [`locate`].
 pub fn snapshot(volumes: &Volumes, of: &Subvolumes, ticket: u64) -> io::Result<()> {
     let (file_systems, to) = (&volumes.node.parts.file_systems, of.path(Shelf::Backup, ticket));
-    let explain = |error| explain_full(error, &volumes.node.name);
+    let explain = |error| explain_full(error, of.copy(), &volumes.node.name);
     of.folder(Shelf::Backup).map_err(explain)?;
     if of.data().try_exists()? {
         return file_systems.snapshot(&of.data(), &to, true).map_err(explain);
@@ -105,9 +106,9 @@ pub fn locate(
         && !volumes.node.parts.file_systems.is_read_only(&folder)?
         && let Err(error) = prepare(&folder, &subvolumes.data(), age::doubtful_since(begun))
     {
-        // Tidying removes it otherwise.
+        // If this fails, the periodic cleanup deletes the snapshot.
         let _ = subvolumes.delete(Shelf::Backup, ticket);
-        return Err(explain_full(error, &volumes.node.name));
+        return Err(explain_full(error, copy, &volumes.node.name));
     }
     Ok(Source { size: size(&folder), folder, is_snapshot })
 }
@@ -118,13 +119,14 @@ fn missing(volumes: &Volumes, path: &Path) -> io::Error {
 }
 
 /// Without this, users would take a full volume for a full target.
-fn explain_full(error: io::Error, node: &str) -> io::Error {
+fn explain_full(error: io::Error, copy: &Path, node: &str) -> io::Error {
     if error.kind() != io::ErrorKind::StorageFull {
         return error;
     }
+    let volume = DataDir::volume_name(copy).unwrap_or("VOLUME");
     io::Error::other(format!(
         "the volume on {node} is too full for the snapshot that a backup reads; delete files in it, or enlarge it \
-         with `clusterctl volume update --size`: {error}"
+         with `clusterctl volume update --size SIZE {volume}`: {error}"
     ))
 }
 
@@ -193,7 +195,7 @@ pub fn mark_recent_files(root: &Path, since: i64) -> io::Result<()> {
     Ok(())
 }
 
-/// Of the files in it. What goes meanwhile does not count, and restic reports what cannot be read.
+/// Measures the files in a folder. Files that vanish meanwhile do not count, and restic reports unreadable ones.
 pub fn size(folder: &Path) -> Size {
     let (mut folders, mut linked) = (vec![folder.to_owned()], BTreeSet::new());
     let mut total = Size::default();
@@ -248,9 +250,11 @@ mod tests {
 
     #[test]
     fn lack_of_space_names_the_volume_and_the_remedy() {
-        let explained = |errno: Errno| explain_full(errno.into(), "worker-1").to_string();
+        let copy = Path::new("/data/parts/my-db-7/1-2");
+        let explained = |errno: Errno| explain_full(errno.into(), copy, "worker-1").to_string();
         let full = explained(Errno::ENOSPC);
-        assert!(full.contains("the volume on worker-1") && full.contains("--size"), "{full}");
+        assert!(full.contains("the volume on worker-1"), "{full}");
+        assert!(full.contains("`clusterctl volume update --size SIZE my-db`"), "{full}");
         assert!(!explained(Errno::EIO).contains("--size"));
     }
 }
