@@ -317,6 +317,33 @@ fn damage_suspends_the_retention_until_the_repository_is_repaired() {
 }
 
 #[test]
+fn verify_removes_the_damage_marker_after_a_repair_that_removed_the_newest_backup() {
+    on_a_machine(async |mut machine| {
+        let (scope, node) = machine.begin().await;
+        let backups = Backups::start(&node);
+        fs::write(backups.open(1, FOLDER).join("file"), "rows").unwrap();
+        let target = cluster_restic::Target::new(&backups.repository().address, b"").unwrap();
+        let repository = cluster_restic::Repository::new(target, "key");
+        Box::pin(repository.open()).await.unwrap();
+        let marker =
+            cluster_restic::Label { host: "damaged", method: "damaged", is_set_aside: false };
+        Box::pin(repository.store_bytes(marker, "damaged", b"report")).await.unwrap();
+
+        let verify = pb::BackUpPart {
+            work: Work::Verify.into(),
+            newest: "0123abcd".into(),
+            ..backups.backup(1, stored(1, FOLDER))
+        };
+        let error = backups.run(verify).await.error;
+        assert!(error.contains("no backup 0123abcd"), "{error}");
+        assert_eq!(backups.run(backups.backup(2, stored(1, FOLDER))).await.error, "");
+        assert_eq!(backups.listed().await.len(), 1);
+        machine.stop(scope).await;
+        machine
+    });
+}
+
+#[test]
 fn backup_and_verify_report_files_that_would_not_fit_the_volume() {
     on_a_machine(async |mut machine| {
         let (scope, node) = machine.begin().await;

@@ -35,7 +35,12 @@ impl Job {
         // With a cache of its own all comes from the target, as on a new machine.
         let repository = repository.stepping_back().working_in(scratch.join("restic"));
         let restoring = async {
-            let (backup, method) = self.while_wanted(find(&repository, host, &item.newest)).await?;
+            let found = self.while_wanted(find(&repository, host, &item.newest)).await;
+            if found.is_err() {
+                // A repair may have removed this backup, and no newer one counts while the repository is marked.
+                self.while_wanted(Box::pin(recheck(&repository, item))).await?;
+            }
+            let (backup, method) = found?;
             if method == Method::Dump {
                 let mut nowhere = tokio::io::sink();
                 let dumping = Box::pin(repository.dump(&backup.id, DUMP, &mut nowhere));

@@ -50,7 +50,7 @@ pub async fn mark_on_damage<T>(
     }
 }
 
-/// Follows a partial read that succeeded. If the repository is marked, it reads all data and then removes the marker.
+/// If the repository is marked, reads all its data, and removes the marker if the data is intact.
 pub async fn recheck(repository: &Repository, item: &pb::BackUpPart) -> Result<(), String> {
     let snapshots = repository.snapshots().await.map_err(|error| chain(&error))?;
     let markers = snapshots.into_iter().filter(|snapshot| snapshot.method == MARKER);
