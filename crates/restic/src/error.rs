@@ -1,4 +1,8 @@
-//! What went wrong, read from restic's words: before release 0.17 every failure has exit code 1.
+//! restic's failures, and all matching of its error output.
+//!
+//! The exit code decides where restic has one: for a missing or locked repository from release 0.17.0 on, and for a wrong
+//! password from 0.17.1 on. Older releases, which distributions still ship, exit with 1 in these cases. No release has a
+//! code for a full, forbidden, unreachable or damaged target, so only the text distinguishes those failures.
 
 use std::io;
 use std::time::Duration;
@@ -49,6 +53,10 @@ pub enum Error {
     },
 }
 
+const EXIT_MISSING: i32 = 10;
+const EXIT_LOCKED: i32 = 11;
+const EXIT_WRONG_PASSWORD: i32 = 12;
+
 const FULL: [&str; 5] =
     ["no space left", "quota exceeded", "quotaexceeded", "storage full", "minimum free drive"];
 const DENIED: [&str; 8] = [
@@ -86,8 +94,17 @@ impl Error {
         move |source| Self::Io { action, source }
     }
 
-    /// From what restic said before it failed.
-    pub(crate) fn of(address: &str, said: String) -> Self {
+    /// Classifies a failed run by its exit code, or else by the end of its error output.
+    pub(crate) fn from_exit(address: &str, code: Option<i32>, said: String) -> Self {
+        match code {
+            Some(EXIT_MISSING) => Self::Missing { address: address.to_owned() },
+            Some(EXIT_LOCKED) => Self::Locked { address: address.to_owned(), said },
+            Some(EXIT_WRONG_PASSWORD) => Self::WrongPassword { address: address.to_owned() },
+            _ => Self::from_text(address, said),
+        }
+    }
+
+    fn from_text(address: &str, said: String) -> Self {
         // A volume may be called `timeout`.
         let lower = said.replace(address, "").to_lowercase();
         let address = address.to_owned();
@@ -138,4 +155,31 @@ pub(crate) fn is_first_retry(line: &str) -> bool {
 
 fn is_retry(line: &str) -> bool {
     line.contains("returned error, retrying")
+}
+
+/// Whether restic could not read or write a file. A file that vanished during a backup does not count, although restic
+/// has the same exit code for it.
+pub(crate) fn is_skipped_file(line: &str) -> bool {
+    line.starts_with("ignoring error")
+        || line.starts_with("error:") && !line.ends_with("no such file or directory")
+}
+
+/// Whether the line is useless in a message. Go's stack traces consist of names of functions and files.
+pub(crate) fn is_noise(line: &str) -> bool {
+    !line.contains(' ') || line.contains(".go:") || line.starts_with("Is there a repository")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_code_takes_precedence_over_the_text() {
+        let error = |code| Error::from_exit("/backups", code, "dial tcp: timeout".to_owned());
+        assert!(matches!(error(Some(10)), Error::Missing { .. }));
+        assert!(matches!(error(Some(11)), Error::Locked { .. }));
+        assert!(matches!(error(Some(12)), Error::WrongPassword { .. }));
+        assert!(matches!(error(Some(1)), Error::Unreachable { .. }));
+        assert!(matches!(error(None), Error::Unreachable { .. }));
+    }
 }

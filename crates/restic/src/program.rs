@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
 use crate::child::{Setup, Shown};
-use crate::error::{Error, is_first_retry, is_hopeless};
+use crate::error::{Error, is_first_retry, is_hopeless, is_noise, is_skipped_file};
 use crate::progress::{Waiting, stalls};
 use crate::repository::Repository;
 use crate::target::Access;
@@ -170,7 +170,7 @@ impl Repository {
         if let Some(Some(hint)) = self.version_hint.get() {
             said = format!("{said}; {hint}");
         }
-        Err(Error::of(self.target.address(), said))
+        Err(Error::from_exit(self.target.address(), ended.status.code(), said))
     }
 
     /// Servers may repeat what they were sent.
@@ -241,9 +241,7 @@ impl Said {
                 return true;
             };
             let line = of.without_secrets(String::from_utf8_lossy(&line).trim());
-            let is_of_file = line.starts_with("error:") || line.starts_with("ignoring error");
-            self.skipped_files |= line.starts_with("ignoring error")
-                || is_of_file && !line.ends_with("no such file or directory");
+            self.skipped_files |= is_skipped_file(&line);
             let gives_up = is_hopeless(&line) || is_first && is_first_retry(&line);
             self.keep(&line);
             if gives_up {
@@ -265,11 +263,6 @@ impl Said {
             }
         }
     }
-}
-
-/// Also the stack traces of Go, whose lines are names of functions and files.
-fn is_noise(line: &str) -> bool {
-    !line.contains(' ') || line.contains(".go:") || line.starts_with("Is there a repository")
 }
 
 pub async fn output(stdout: impl AsyncRead + Unpin) -> Result<String, Error> {
