@@ -24,10 +24,10 @@ use crate::context::Context;
 use crate::wellbeing::BackupWarning;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// After the first failure. It doubles with each further one.
+/// The delay after the first failure. It doubles with each further one.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 const DOUBLINGS_MAX: u32 = 5;
-/// These take five minutes, unless backups are more frequent.
+/// This many failures take five minutes, unless backups are more frequent.
 const FAILURES_BEFORE_WARNING: u32 = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,10 +51,10 @@ struct Wanted {
 #[derive(Default)]
 struct Attempt {
     version: String,
-    /// In a row.
+    /// The number of consecutive failures.
     failures: u32,
     error: String,
-    /// None: the step is done.
+    /// It is `None` when the step is done.
     retry_at: Option<Instant>,
 }
 

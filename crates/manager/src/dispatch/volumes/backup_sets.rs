@@ -1,4 +1,4 @@
-//! What a worker needs to know about the other members of a backup set.
+//! Adds the other members of a backup set to a worker's assignments.
 
 use std::cell::LazyCell;
 

@@ -12,10 +12,10 @@ use crate::backup_passwords::for_state;
 use crate::cli::Recover;
 use crate::leader::state_backup::{FILE, METHOD};
 
-/// In an error.
+/// Maximum number of state ids that an error lists.
 const IDS_SHOWN: usize = 10;
 
-/// What a recovery learns from the backup target, beside the state.
+/// The inputs of a recovery from a backup target, other than the state itself.
 #[derive(Default)]
 pub struct Fetched {
     /// The content of `--credentials`. It is read only once, because the file may be a pipe.

@@ -19,8 +19,8 @@ pub async fn share_keys(repository: &Repository) {
     }
 }
 
-/// Changes the owner of what `restic key add` needs in TARGET/volumes/VOLUME/PART. It follows no symbolic link below
-/// the target, where other users can write. Blocking.
+/// Changes the owner of the files that `restic key add` needs in TARGET/volumes/VOLUME/PART. It follows no symbolic link
+/// below the target, where other users can write. Blocking.
 fn give_to_owner_of_target(repository: &Path) -> io::Result<()> {
     let volumes = repository.ancestors().nth(2).filter(|path| path.ends_with("volumes"));
     let Some(target) = volumes.and_then(Path::parent) else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Cancels restores, and removes what they set aside.
+//! Cancels restores, and removes set-aside data.
 
 use cluster_model::volume::change::{DataChange, PartChange};
 use cluster_pb::control::v1 as pb;
