@@ -336,3 +336,32 @@ fn a_project_returns_by_itself_from_a_move_that_fails_and_later_with_its_changed
     assert!(!data.join("large").exists());
     assert!(!cluster.good(&["image", "ls"]).contains("clusterctl-import"));
 }
+
+#[test]
+fn failed_move_returns_to_docker_and_keeps_a_file_that_was_added_during_the_last_copy() {
+    let cluster = Cluster::bare("move-edited", 1, 1, |options| options.disk = Some(DISK));
+    let docker = &Dockerd::start(&cluster, "worker-1");
+    docker.load(&install::web_archive());
+    let folder = cluster.lab().folder().join("wiki");
+    let (file, data) = (folder.join("docker-compose.yml"), folder.join("data"));
+    fs::create_dir_all(&data).expect("its folders");
+    // The folder is larger than a deploy sends along.
+    fs::write(data.join("large"), vec![7; 3 << 20]).expect("its data");
+    fs::write(&file, WIKI).expect("its file");
+    docker.compose(&["--file", &file.display().to_string(), "up", "--detach"]);
+    let counter = Counter::start(&cluster);
+
+    // The server exits with this port, so the deploy fails.
+    fs::write(&file, WIKI.replace("'80'", "none")).expect("its file");
+    let go = ["wiki", "--go", "--wait-timeout", "5s"];
+    kill_at(&cluster, docker, &go, "step 5 of 5", || {});
+    let notes = data.join("notes.txt");
+    fs::write(&notes, "written during the move").expect("a file");
+    let begun = Instant::now();
+    let said = docker.ctl(&[&["import", "docker"][..], &go].concat()).stderr;
+    for words in ["data/notes.txt", "volume wiki_.data keeps data", "runs on Docker again"] {
+        assert!(said.contains(words), "{said}");
+    }
+    assert!(notes.exists());
+    counter.goes_on(begun);
+}

@@ -42,22 +42,39 @@ pub struct Progress {
     pub deploy: Vec<String>,
     /// A further file for the move alone, with the digests of the images that ran.
     pub digests: Option<PathBuf>,
-    /// When the last copy into the cluster ended, in milliseconds since the epoch. Release 0.3.0 did not record it.
+    /// When the application had stopped on Docker, in milliseconds since the epoch. The last copy begins afterwards,
+    /// so it may miss any later change. Release 0.3.0 did not record this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copied_at_ms: Option<u64>,
+    pub stopped_at_ms: Option<u64>,
+    /// The folders, by [`Folder::place`], that the return from a failed move does not overwrite, because files in them
+    /// were changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_folders: Vec<String>,
 }
 
 impl Progress {
-    /// The time after which changes to Docker's folders are missing from the cluster. If it was not recorded, the
-    /// time of the last write to this file in `folder` is used.
-    pub fn copy_time_ms(&self, folder: &Path) -> Result<u64, Error> {
-        if let Some(time) = self.copied_at_ms {
+    /// Returns the folders that get the cluster's data on the way back.
+    pub fn folders_to_copy_back(&self) -> Vec<Folder> {
+        let is_copied = |folder: &&Folder| !self.kept_folders.contains(&folder.place());
+        self.folders.iter().filter(is_copied).cloned().collect()
+    }
+
+    /// Returns the time after which changes to Docker's folders may be missing from the cluster. If it was not
+    /// recorded, the time of the last write to this file in `folder` is used.
+    pub fn stop_time_ms(&self, folder: &Path) -> Result<u64, Error> {
+        if let Some(time) = self.stopped_at_ms {
             return Ok(time);
         }
         let path = folder.join(<Self as Stored>::NAME);
         let modified = fs::metadata(&path).and_then(|metadata| metadata.modified());
         modified.map(unix_ms).map_err(failed("reading", &path))
     }
+}
+
+/// Whether a move writes `path` itself. Its `folder` may lie in a project's folder that a container mounts.
+pub fn is_written_by_move(path: &Path, folder: &Path) -> bool {
+    let names = [<Progress as Stored>::NAME, <Copies as Stored>::NAME];
+    path == folder || names.iter().any(|name| path == folder.join(name))
 }
 
 /// Converts a time to milliseconds since the epoch.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::additions::additions;
 use super::data::{self, Anonymous, Sides, Wanted};
 use super::instances::{Around, Machine, Worker, instances};
-use super::progress::{Copies, Lock, Phase, Progress, Stored as _};
+use super::progress::{Copies, Lock, Phase, Progress, Stored as _, is_written_by_move};
 use super::{helper, order, specs};
 use crate::{Application, Kind, Member};
 
@@ -304,7 +304,7 @@ fn the_files_of_a_move_are_read_or_refused() {
     assert_eq!(progress.phase, Phase::CopyingBack);
     let file = std::fs::File::options().write(true).open(&path).unwrap();
     file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(7)).unwrap();
-    assert_eq!(progress.copy_time_ms(folder).unwrap(), 7000);
+    assert_eq!(progress.stop_time_ms(folder).unwrap(), 7000);
     progress.write(folder).unwrap();
     let parsed = |text: &str| serde_json::from_str::<Value>(text).unwrap();
     assert_eq!(parsed(&std::fs::read_to_string(&path).unwrap()), parsed(PROGRESS));
@@ -320,6 +320,30 @@ fn the_files_of_a_move_are_read_or_refused() {
 
     let _held = Lock::take(folder).unwrap();
     assert!(Lock::take(folder).is_err_and(|error| error.message.contains("another import")));
+}
+
+#[test]
+fn kept_folder_is_not_copied_back_by_a_later_run() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut progress: Progress = serde_json::from_str(PROGRESS).unwrap();
+    let at = |path: &str| data::Folder {
+        volume: "v".into(),
+        node: "a".into(),
+        path: path.into(),
+        anonymous: None,
+    };
+    progress.folders = vec![at("/site"), at("/rows")];
+    progress.kept_folders = vec![at("/site").place()];
+    progress.write(folder.path()).unwrap();
+    let read = Progress::read(folder.path()).unwrap().unwrap();
+    assert_eq!(read.folders_to_copy_back(), [at("/rows")]);
+}
+
+#[test]
+fn progress_files_are_not_changes_of_the_user() {
+    let is_own = |path: &str| is_written_by_move(Path::new(path), Path::new("/site/import/site"));
+    assert!(is_own("/site/import/site") && is_own("/site/import/site/move.json"));
+    assert!(!is_own("/site/import/site/compose.yaml") && !is_own("/site/move.json"));
 }
 
 #[test]

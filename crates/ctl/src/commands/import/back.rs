@@ -7,6 +7,7 @@ use cluster_import::moving::order::stop_order;
 use cluster_import::moving::progress::{Phase, Progress, Stored as _};
 use cluster_pb::control::v1::RemoveServiceRequest;
 
+use super::errands::ChangedFolder;
 use super::moving::{Move, since};
 use super::{docker, errands, files, images, volumes};
 use crate::commands::stack::importing::{self, Present, name_of};
@@ -60,7 +61,9 @@ async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> R
     let name = it.name;
     let copies = progress.phase.is_ahead() && !keeps_old && !progress.folders.is_empty();
     errands::sweep(it).await?;
-    Box::pin(check(it, progress, keeps_old, copies)).await?;
+    let changed = Box::pin(check(it, progress, keeps_old, copies)).await?;
+    protect_changes(it, progress, changed)?;
+    let folders = progress.folders_to_copy_back();
     if progress.phase.is_ahead() {
         it.say(format!("step 1 of 3: stopping {name} here"));
         if progress.phase != Phase::CopyingBack {
@@ -81,20 +84,47 @@ async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> R
     if copies {
         it.say("step 2 of 3: copying what was written here into Docker's folders");
         it.enter(progress, Phase::CopyingBack)?;
-        Box::pin(volumes::copy_back(it, &progress.folders)).await?;
+        Box::pin(volumes::copy_back(it, &folders)).await?;
     }
     if progress.phase == Phase::Stopping {
         docker::settle(it, progress).await?;
     }
     if progress.phase != Phase::Restoring {
-        volumes::release(it, &progress.folders, copies || !progress.phase.is_ahead()).await?;
+        volumes::release(it, &folders, copies || !progress.phase.is_ahead()).await?;
         it.enter(progress, Phase::Restoring)?;
     }
     it.say(format!("step 3 of 3: starting {name} on Docker"));
     docker::restore(it, progress).await
 }
 
-/// Removes the services that depend on others and waits for their tasks, so that they can hand over their last writes.
+/// Makes `--back` refuse to overwrite changed files. The return from a failed `--go` must not leave the application
+/// stopped, so it skips their folders instead, and the volumes keep the cluster's data.
+fn protect_changes(
+    it: &mut Move<'_>,
+    progress: &mut Progress,
+    changed: Vec<ChangedFolder>,
+) -> Result<(), Error> {
+    if !it.args.go && !changed.is_empty() {
+        let causes = changed.into_iter().flat_map(|folder| folder.lines).collect();
+        let message = "going back would overwrite or delete files that were changed after the move";
+        let back = it.command("--back");
+        return Err(Error { causes, ..Error::refused(message) }.hint(format!(
+            "copy the ones that you need to another folder, then run `{back} --overwrite-changes`; \
+             `{back} --keep-old-data` keeps them, but does not copy the cluster's data back"
+        )));
+    }
+    for ChangedFolder { place, lines } in changed {
+        it.say(format!(
+            "warning: {place} does not get the cluster's data, because files in it were changed during the move: {}",
+            lines.join(", ")
+        ));
+        progress.kept_folders.push(place);
+    }
+    Ok(())
+}
+
+/// Removes the services that depend on others and waits for their tasks, so that they can flush their last writes.
+/// `stack rm` cannot do that for a stack that 0.3.0 deployed, whose services have no label with their dependencies.
 async fn remove_dependents(it: &mut Move<'_>, progress: &Progress) -> Result<(), Error> {
     let stack = it.name;
     let mut groups = stop_order(&progress.members, &progress.depends_on);
@@ -116,20 +146,20 @@ async fn remove_dependents(it: &mut Move<'_>, progress: &Progress) -> Result<(),
     Ok(())
 }
 
-/// All that can be found out while the application still runs here.
+/// Makes all checks that are possible while the application still runs here. Returns the folders with changed files.
 async fn check(
     it: &mut Move<'_>,
     progress: &Progress,
     keeps_old: bool,
     copies: bool,
-) -> Result<(), Error> {
+) -> Result<Vec<ChangedFolder>, Error> {
     if keeps_old && progress.phase == Phase::CopyingBack {
         return Err(Error::refused("Docker's folders are partly overwritten already")
             .hint("leave out --keep-old-data, so that the copy is completed"));
     }
     docker::refuse_removed(it, progress).await?;
     if !copies {
-        return Ok(());
+        return Ok(Vec::new());
     }
     if let Some(member) = docker::running(it, progress).await?.first() {
         let message = format!("{member} runs on Docker, and its data would be overwritten");
@@ -144,7 +174,8 @@ async fn check(
     // An interrupted copy has changed files itself, and the check was made before it began.
     let since_ms = match it.args.overwrite_changes || progress.phase == Phase::CopyingBack {
         true => None,
-        false => Some(progress.copy_time_ms(&it.folder)?),
+        false => Some(progress.stop_time_ms(&it.folder)?),
     };
-    Box::pin(errands::check_folders(it, &progress.folders, since_ms)).await
+    let folders = progress.folders_to_copy_back();
+    Box::pin(errands::check_folders(it, &folders, since_ms)).await
 }

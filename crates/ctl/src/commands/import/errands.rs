@@ -3,13 +3,14 @@
 //! Their containers wait for somebody to ask for their command. So a job that nobody asks shows that its container can
 //! be made, and runs nothing; and one that is asked ends with this program.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cluster_client::Error;
 use cluster_compose::stack::StackService;
 use cluster_import::moving::data::Folder;
-use cluster_import::moving::progress::unix_ms;
+use cluster_import::moving::progress::{is_written_by_move, unix_ms};
 use cluster_import::moving::{LABEL, helper};
 use cluster_model::spec::ATTENDED_LABEL;
 use cluster_pb::control::v1::{CreateServiceRequest, ExecStart, RemoveServiceRequest};
@@ -123,31 +124,38 @@ fn on(node: &str) -> String {
     format!("node.hostname=={node}")
 }
 
-/// Refuses if a folder of Docker is gone, cannot be mounted, or has files that changed after `since_ms`, a time of
-/// this machine's clock.
+/// A folder of Docker in which files were changed after the move.
+pub struct ChangedFolder {
+    pub place: String,
+    /// The changed paths, as lines for the user.
+    pub lines: Vec<String>,
+}
+
+/// Refuses if a folder of Docker is gone or cannot be mounted. Returns the folders with files that changed after
+/// `since_ms`, a time of this machine's clock.
 pub async fn check_folders(
     it: &mut Move<'_>,
     folders: &[Folder],
     since_ms: Option<u64>,
-) -> Result<(), Error> {
-    let done = Box::pin(run_checks(it, folders, since_ms)).await;
+) -> Result<Vec<ChangedFolder>, Error> {
+    let changed = Box::pin(run_checks(it, folders, since_ms)).await;
     let swept = sweep(it).await;
-    done.and(swept)
+    changed.and_then(|changed| swept.map(|()| changed))
 }
 
 async fn run_checks(
     it: &mut Move<'_>,
     folders: &[Folder],
     since_ms: Option<u64>,
-) -> Result<(), Error> {
+) -> Result<Vec<ChangedFolder>, Error> {
     let job = |folder: &Folder| {
         let task = helper_task(it, folder, &[WORD, WAIT], false);
         (format!("{} cannot be written", folder.place()), task)
     };
     let jobs = folders.iter().map(job).collect();
     let services = start(it, Mode::ReplicatedJob, jobs).await?;
-    let Some(since_ms) = since_ms else { return Ok(()) };
-    let mut causes = Vec::new();
+    let Some(since_ms) = since_ms else { return Ok(Vec::new()) };
+    let mut all = Vec::new();
     for (folder, service) in folders.iter().zip(services) {
         let place = folder.place();
         // The worker's clock may differ from this machine's, so it gets an age rather than a time. The age is taken
@@ -160,20 +168,18 @@ async fn run_checks(
             message: format!("looking for changed files in {place}: {error}"),
             ..error
         })?;
-        causes.extend(changed.lines().map(|path| format!("{place}/{path}")));
+        let root = Path::new(&folder.path);
+        let paths =
+            changed.lines().filter(|path| !is_written_by_move(&root.join(path), &it.folder));
+        let mut lines: Vec<String> = paths.map(|path| format!("{place}/{path}")).collect();
         if changed.lines().count() >= CHANGED_MAX {
-            causes.push(format!("{place} may have more changed files"));
+            lines.push(format!("{place} may have more changed files"));
+        }
+        if !lines.is_empty() {
+            all.push(ChangedFolder { place, lines });
         }
     }
-    if causes.is_empty() {
-        return Ok(());
-    }
-    let message = "going back would overwrite or delete files that were changed after the move";
-    let back = it.command("--back");
-    Err(Error { causes, ..Error::refused(message) }.hint(format!(
-        "copy the ones that you need to another folder, then run `{back} --overwrite-changes`; \
-         `{back} --keep-old-data` keeps them, but does not copy the cluster's data back"
-    )))
+    Ok(all)
 }
 
 /// Makes each folder equal to its volume, which is on the same node.

@@ -112,7 +112,8 @@ async fn prepare(it: &mut Move<'_>) -> Result<Progress, Error> {
         members: plan.application.members,
         deploy: plan.deploy,
         digests: plan.digests,
-        copied_at_ms: None,
+        stopped_at_ms: None,
+        kept_folders: Vec::new(),
     };
     it.enter(&mut progress, Phase::Stopping)?;
     Ok(progress)
@@ -137,12 +138,12 @@ async fn switch(it: &mut Move<'_>, progress: &mut Progress) -> Result<(), Error>
         let begun = Instant::now();
         docker::stop(it, progress).await?;
         it.say(format!("it has stopped, after {}", since(begun)));
+        progress.stopped_at_ms = Some(unix_ms(SystemTime::now()));
         it.enter(progress, Phase::Finishing)?;
     }
     it.say(format!("step 5 of 5: the rest of the data, and starting {} here", it.name));
     if progress.phase == Phase::Finishing {
         volumes::finish(it, &progress.folders).await?;
-        progress.copied_at_ms = Some(unix_ms(SystemTime::now()));
         it.enter(progress, Phase::Starting)?;
     }
     let mut words = progress.deploy.clone();

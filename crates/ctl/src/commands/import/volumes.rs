@@ -209,13 +209,13 @@ pub fn refuse_unfit(present: &Present, stack: &str, folders: &[Folder]) -> Resul
     Ok(())
 }
 
-/// Of the volumes of these services that did not come from Docker.
+/// Reports the volumes of these services that are not copied back to Docker.
 pub async fn tell_of_others(it: &mut Move<'_>, progress: &Progress) -> Result<(), Error> {
+    let folders = progress.folders_to_copy_back();
     for volume in list(it).await? {
         let is_stored = volume.spec.as_ref().is_none_or(|spec| spec.options.is_empty());
         let is_own = volume.services.iter().any(|user| progress.services.contains(user));
-        if is_stored && is_own && progress.folders.iter().all(|folder| folder.volume != volume.name)
-        {
+        if is_stored && is_own && folders.iter().all(|folder| folder.volume != volume.name) {
             it.say(format!("notice: volume {} keeps data that Docker does not get", volume.name));
         }
     }
