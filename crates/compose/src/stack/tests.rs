@@ -15,6 +15,44 @@ use std::fs;
 use super::*;
 use crate::{Outside, Source, load};
 
+static NO_VOLUMES: BTreeSet<String> = BTreeSet::new();
+
+/// The surroundings of the stack `shop` in an empty cluster of this release.
+fn surroundings(folder: &Path) -> Surroundings<'_> {
+    Surroundings {
+        name: "shop",
+        folder,
+        variables: &no_variable,
+        profiles: &[],
+        builds: false,
+        volumes: &NO_VOLUMES,
+        services: &[],
+        prunes: false,
+        knows_routes: true,
+        serves_docker: true,
+        allows_writable_secrets: true,
+    }
+}
+
+fn no_variable(_name: &str) -> Option<String> {
+    None
+}
+
+/// Loads `text` as `compose.yaml` and reads it.
+fn read_text(text: &str, around: &Surroundings<'_>) -> Result<Stack, Problem> {
+    let read_file = |path: &str| {
+        fs::read_to_string(around.folder.join(path)).map_err(|error| error.to_string())
+    };
+    let source = Source { name: "compose.yaml".into(), text: text.to_owned() };
+    let loaded = load(&[source], &Outside { variables: around.variables, read: &read_file })?;
+    super::read(&loaded.root, around)
+}
+
+/// Reads a file as if it lay in `folder`, for a cluster that has these services.
+fn redeploy(folder: &Path, text: &str, services: &[pb::Service]) -> Stack {
+    read_text(text, &Surroundings { services, ..surroundings(folder) }).unwrap()
+}
+
 /// Reads a file as if it lay in `folder`.
 fn stack_in(folder: &Path, text: &str, profiles: &[&str]) -> Result<Stack, Problem> {
     stack_beside(folder, text, profiles, &BTreeSet::new())
@@ -28,25 +66,14 @@ fn stack_beside(
     volumes: &BTreeSet<String>,
 ) -> Result<Stack, Problem> {
     let variables = |name: &str| (name == "TOKEN").then(|| "t0".to_owned());
-    let read =
-        |path: &str| fs::read_to_string(folder.join(path)).map_err(|error| error.to_string());
-    let source = Source { name: "compose.yaml".into(), text: text.to_owned() };
-    let loaded = load(&[source], &Outside { variables: &variables, read: &read })?;
     let profiles: Vec<String> = profiles.iter().map(|name| (*name).to_owned()).collect();
     let around = Surroundings {
-        name: "shop",
-        folder,
         variables: &variables,
         profiles: &profiles,
-        builds: false,
         volumes,
-        services: &[],
-        prunes: false,
-        knows_routes: true,
-        serves_docker: true,
-        allows_writable_secrets: true,
+        ..surroundings(folder)
     };
-    super::read(&loaded.root, &around)
+    read_text(text, &around)
 }
 
 fn stack(text: &str) -> Result<Stack, Problem> {

@@ -5,26 +5,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use super::traefik::{routes_of, told};
 use super::*;
 
-/// Reads a file as if it lay in `folder`, for a cluster that has these services.
-fn redeploy(folder: &Path, text: &str, services: &[pb::Service]) -> Stack {
-    let source = Source { name: "compose.yaml".into(), text: text.to_owned() };
-    let outside = Outside { variables: &|_| None, read: &|_| Err("none".into()) };
-    let around = Surroundings {
-        name: "shop",
-        folder,
-        variables: &|_| None,
-        profiles: &[],
-        builds: false,
-        volumes: &BTreeSet::new(),
-        services,
-        prunes: false,
-        knows_routes: true,
-        serves_docker: true,
-        allows_writable_secrets: true,
-    };
-    read(&load(&[source], &outside).unwrap().root, &around).unwrap()
-}
-
 /// Returns the services as the cluster has them after a deploy.
 fn stored(stack: &Stack) -> Vec<pb::Service> {
     let service = |member: &StackService| pb::Service {

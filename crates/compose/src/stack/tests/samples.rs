@@ -81,16 +81,9 @@ pub fn stack_of_text(
     let profiles: Vec<String> = profiles.split(',').map(str::to_owned).collect();
     let around = Surroundings {
         name,
-        folder: &beside,
         variables: &variables,
         profiles: &profiles,
-        builds: false,
-        volumes: &BTreeSet::new(),
-        services: &[],
-        prunes: false,
-        knows_routes: true,
-        serves_docker: true,
-        allows_writable_secrets: true,
+        ..super::surroundings(&beside)
     };
     let stack = read(&loaded.root, &around).map_err(|problem| problem.to_string())?;
     let mut root = loaded.root;

@@ -1,14 +1,11 @@
 //! What programs get for the values in a file, and in the files that it names.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 use cluster_pb::types::v1 as pb;
 
-use super::{container, said, stack, stack_in};
-use crate::stack::{Surroundings, read};
-use crate::{Outside, Source, load};
+use super::{container, redeploy, said, stack, stack_in};
 
 #[test]
 fn files_of_variables_use_those_of_the_service() {
@@ -74,23 +71,7 @@ fn unquoted_value_is_kept_if_the_deployed_service_has_its_text() {
   db: {image: a, environment: {PASSWORD: 0123, VERSION: 1.10}}
   new: {image: a, environment: {PASSWORD: 0123}}
 ";
-    let source = Source { name: "compose.yaml".into(), text: text.to_owned() };
-    let variables = |_: &str| None::<String>;
-    let outside = Outside { variables: &variables, read: &|_| Err("none".into()) };
-    let around = Surroundings {
-        name: "shop",
-        folder: Path::new("/nonexistent"),
-        variables: &variables,
-        profiles: &[],
-        builds: false,
-        volumes: &BTreeSet::new(),
-        services: &services,
-        prunes: false,
-        knows_routes: true,
-        serves_docker: true,
-        allows_writable_secrets: true,
-    };
-    let stack = read(&load(&[source], &outside).unwrap().root, &around).unwrap();
+    let stack = redeploy(Path::new("/nonexistent"), text, &services);
     let env = |key: &str| {
         let member = stack.services.iter().find(|member| member.key == key).unwrap();
         container(member.spec.clone()).env

@@ -19,23 +19,16 @@ secrets: {token: {environment: TOKEN}}
 ";
 
 fn beside(text: &str, services: &[pb::Service], prunes: bool, knows_routes: bool) -> Stack {
-    let source = Source { name: "compose.yaml".into(), text: text.to_owned() };
     let variables = |_: &str| Some("t0".to_owned());
-    let outside = Outside { variables: &variables, read: &|_| Err("none".into()) };
     let around = Surroundings {
-        name: "shop",
-        folder: Path::new("/nonexistent"),
         variables: &variables,
-        profiles: &[],
-        builds: false,
-        volumes: &BTreeSet::new(),
         services,
         prunes,
         knows_routes,
         serves_docker: knows_routes,
-        allows_writable_secrets: true,
+        ..surroundings(Path::new("/nonexistent"))
     };
-    read(&load(&[source], &outside).unwrap().root, &around).unwrap()
+    read_text(text, &around).unwrap()
 }
 
 /// The file's Traefik, as a cluster has it.
