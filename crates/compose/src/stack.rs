@@ -35,6 +35,7 @@ use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;
 
+pub use self::deployed::COMPOSE_RULES_LABEL;
 pub use self::mounts::DOCKER_SOCKETS;
 use self::objects::Objects;
 pub use self::objects::slug;
@@ -223,7 +224,7 @@ pub struct Surroundings<'a> {
     pub knows_routes: bool,
     /// The same for Docker sockets.
     pub serves_docker: bool,
-    /// The same for secrets that a container may change.
+    /// False if a manager is known to be of a release without writable secrets.
     pub allows_writable_secrets: bool,
 }
 
@@ -314,6 +315,10 @@ fn read_without(
     notices.extend(mounts::of_several(&chosen));
     ends::decide(&chosen, &mut members, &mut notices);
     notices.extend(shared::decide(&chosen, &mut members, around.volumes));
+    for member in &mut members {
+        let mounts_socket = objects.socket_users.contains(&member.key);
+        deployed::label_rules(member, around.services, mounts_socket);
+    }
     let missing = objects.missing();
     let is_out = |key: &&str| !is_replaced(key) && chosen.iter().all(|(chosen, _)| chosen != key);
     let keys = services.services()?.into_iter().map(|(key, _)| key);

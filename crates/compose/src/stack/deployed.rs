@@ -1,9 +1,18 @@
-//! What the cluster already has of a stack's services.
+//! Compares a stack's services with their deployed versions.
 //!
-//! Releases read some keys differently. Where they do, a deployed service keeps the reading that it was deployed with, so
+//! Releases interpret some keys differently. A deployed service keeps the interpretation that it was deployed with, so
 //! that deploying the same file again changes nothing.
 
 use cluster_pb::types::v1 as pb;
+
+use super::StackService;
+
+/// The label of a service that gets routes from Traefik's labels and a Docker socket from a mount, as in 0.3.0.
+///
+/// 0.2.0 ignored both, and no release before 0.4.0 wrote this label. Without it, a mount that 0.2.0 ignored cannot be
+/// distinguished from a mount that was just added to the file.
+pub const COMPOSE_RULES_LABEL: &str = "cluster.compose-rules";
+const COMPOSE_RULES: &str = "0.3";
 
 /// Finds a service by its name in the cluster.
 pub fn find<'a>(services: &'a [pb::Service], name: &str) -> Option<&'a pb::Service> {
@@ -18,12 +27,39 @@ pub fn options(service: &pb::Service) -> Option<&pb::ContainerOptions> {
     container(service)?.options.as_deref()
 }
 
-/// Whether the service is deployed with the same Traefik labels as in `spec`, but without routes.
-pub fn has_labels_without_routes(services: &[pb::Service], spec: &pb::ServiceSpec) -> bool {
-    find(services, &spec.name).is_some_and(|service| {
-        service.routing.as_ref().is_none_or(|routing| routing.routes.is_empty())
-            && service.spec.as_ref().is_some_and(|old| traefik_labels(old) == traefik_labels(spec))
+/// Finds a service that 0.2.0 may have deployed.
+fn find_legacy<'a>(services: &'a [pb::Service], name: &str) -> Option<&'a pb::Service> {
+    find(services, name).filter(|service| {
+        service.spec.as_ref().is_some_and(|spec| !spec.labels.contains_key(COMPOSE_RULES_LABEL))
     })
+}
+
+/// Whether 0.2.0 may have deployed the service and ignored a mount of Docker's socket.
+pub fn may_have_ignored_socket(services: &[pb::Service], name: &str) -> bool {
+    find_legacy(services, name).is_some_and(|service| {
+        options(service).is_none_or(|options| options.docker_socket.is_none())
+    })
+}
+
+/// Whether 0.2.0 may have deployed the service and ignored the Traefik labels that `spec` has.
+pub fn may_have_ignored_labels(services: &[pb::Service], spec: &pb::ServiceSpec) -> bool {
+    let labels = traefik_labels(spec);
+    !labels.is_empty()
+        && find_legacy(services, &spec.name).is_some_and(|service| {
+            service.routing.as_ref().is_none_or(|routing| routing.routes.is_empty())
+                && service.spec.as_ref().is_some_and(|old| traefik_labels(old) == labels)
+        })
+}
+
+/// Adds [`COMPOSE_RULES_LABEL`], unless the label would change the meaning of the same file in the next deploy.
+///
+/// A job gets no label. A client of 0.3.0 would remove it, and that change would run the job again.
+pub fn label_rules(member: &mut StackService, services: &[pb::Service], mounts_socket: bool) {
+    let keeps_old_rules = may_have_ignored_labels(services, &member.spec)
+        || (mounts_socket && may_have_ignored_socket(services, &member.spec.name));
+    if !keeps_old_rules && !member.is_job() {
+        member.spec.labels.insert(COMPOSE_RULES_LABEL.to_owned(), COMPOSE_RULES.to_owned());
+    }
 }
 
 /// Returns the labels in lower case, because 0.2.0 stored an unquoted `True` as it was written.

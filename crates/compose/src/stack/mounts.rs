@@ -76,7 +76,8 @@ pub fn read(
                 container.mounts.push(volume(service, entry.mount, item, objects, notices)?)
             }
             MountKind::DockerSocket => {
-                notices.push(item.notice(add_socket(service, entry.mount, container, objects)))
+                objects.socket_users.insert(service.to_owned());
+                notices.push(item.notice(add_socket(service, entry.mount, container, objects)));
             }
             MountKind::NodePath => container.mounts.push(node_path(entry)),
             MountKind::LocalPath => {

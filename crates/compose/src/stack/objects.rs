@@ -33,6 +33,8 @@ pub struct Objects<'a> {
     folders: Folders,
     /// What `driver_opts` say of it, by the volumes' names.
     pub protection: BTreeMap<String, ProtectionChange>,
+    /// The keys of the services that mount Docker's socket in the file, whether they get one or not.
+    pub socket_users: BTreeSet<String>,
 }
 
 /// Everything that services use.
@@ -50,6 +52,7 @@ impl<'a> Objects<'a> {
             missing: Vec::new(),
             folders: Folders::default(),
             protection: BTreeMap::new(),
+            socket_users: BTreeSet::new(),
         };
         if let Some(services) = whole.get("services") {
             objects.folders = Folders::of(&services, &objects);
@@ -88,18 +91,13 @@ impl<'a> Objects<'a> {
         container.map(|container| container.env.as_slice()).unwrap_or_default()
     }
 
-    /// Whether a service is deployed without a Docker socket, and the file names no scope for one.
-    ///
-    /// 0.2.0 did not record the omitted mount, so a service of 0.2.0 looks the same as a service with a new mount.
+    /// Whether a mount of Docker's socket is omitted, because 0.2.0 may have ignored it and the file names no scope.
     pub fn stays_without_socket(&self, key: &str) -> bool {
-        let service = deployed::find(self.around.services, &self.service_name(key));
-        let lacks_socket = service.is_some_and(|service| {
-            deployed::options(service).is_none_or(|options| options.docker_socket.is_none())
-        });
         let declared = self.declared("services", key);
         let scope =
             declared.and_then(|part| part.get("deploy")?.get("labels")?.get(DOCKER_API_LABEL));
-        lacks_socket && scope.is_none()
+        scope.is_none()
+            && deployed::may_have_ignored_socket(self.around.services, &self.service_name(key))
     }
 
     /// A mount's path, made relative if it is in the Compose file's folder: `$PWD/data` becomes `data`.

@@ -6,8 +6,8 @@
 //!
 //! *Guarantees.* Labels never make a file fail: what cannot be carried is a notice. No route serves a URL with less
 //! protection than Traefik gave it, as far as the file shows. A Traefik that the cluster runs keeps running, and its
-//! labels stay its own, until the file says `x-own-traefik: replace`. Until then, labels that a service was deployed with
-//! also give it no first route: 0.2.0 made none, and the service may be private.
+//! labels stay its own, until the file says `x-own-traefik: replace`. Until then, a service that 0.2.0 may have deployed
+//! gets no first route from unchanged labels, because 0.2.0 ignored them and the service may be private.
 
 mod first;
 mod labels;
@@ -118,7 +118,7 @@ pub fn untouched(notice: Notice) -> Translation {
 
 /// Returns why a deployed service gets no routes from its labels.
 fn reason_to_withhold(member: &StackService, around: &Surroundings<'_>) -> Option<String> {
-    deployed::has_labels_without_routes(around.services, &member.spec).then(|| {
+    deployed::may_have_ignored_labels(around.services, &member.spec).then(|| {
         format!(
             "`{}` already runs with these labels and without routes (`{CHOICE}: replace` at the top of the file \
              makes them)",

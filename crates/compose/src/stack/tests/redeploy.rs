@@ -20,11 +20,12 @@ fn options_mut(service: &mut pb::Service) -> &mut pb::ContainerOptions {
     task.container.get_or_insert_default().options.get_or_insert_default()
 }
 
-/// Returns the services as 0.2.0 stored them: without routes and sockets.
+/// Returns the services as 0.2.0 stored them: without routes, sockets and the label of the rules.
 fn stored_by_0_2(text: &str) -> Vec<pb::Service> {
     let mut services = stored(&stack(text).unwrap());
     for service in &mut services {
         service.routing = None;
+        service.spec.get_or_insert_default().labels.remove(COMPOSE_RULES_LABEL);
         options_mut(service).docker_socket = None;
     }
     services
@@ -82,6 +83,38 @@ fn deployed_service_gets_a_first_socket_only_if_the_file_names_a_scope() {
     assert!(!has_socket(text, &old));
     for labels in ["{cluster.docker-api: discover}", "[cluster.docker-api=view]"] {
         assert!(has_socket(&format!("{text}    deploy: {{labels: {labels}}}\n"), &old), "{labels}");
+    }
+}
+
+const PLAIN: &str = "services:\n  admin:\n    image: web:1\n";
+const SOCKET: &str = "    volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']\n";
+
+/// Returns the services after a deploy of `text` over `services`.
+fn after_deploy(text: &str, services: &[pb::Service]) -> Vec<pb::Service> {
+    stored(&redeploy(Path::new("/nonexistent"), text, services))
+}
+
+#[test]
+fn edited_file_adds_a_socket_or_route_to_a_service_that_this_release_wrote() {
+    for earlier in [Vec::new(), stored_by_0_2(PLAIN)] {
+        let written = after_deploy(PLAIN, &earlier);
+        let mut edited = after_deploy(&format!("{ADMIN}{SOCKET}"), &written);
+        assert!(edited[0].routing.is_some());
+        assert!(options_mut(&mut edited[0]).docker_socket.is_some());
+    }
+    let kept = after_deploy(&format!("x-own-traefik: keep\n{ADMIN}"), &[]);
+    assert!(kept[0].routing.is_none() && after_deploy(ADMIN, &kept)[0].routing.is_some());
+}
+
+#[test]
+fn updates_of_a_service_of_0_2_never_add_its_ignored_socket_or_route() {
+    for text in [ADMIN.to_owned(), format!("{PLAIN}{SOCKET}")] {
+        let mut services = stored_by_0_2(&text);
+        for image in ["web:2", "web:3"] {
+            services = after_deploy(&text.replace("web:1", image), &services);
+            assert!(services[0].routing.is_none(), "{text}");
+            assert!(options_mut(&mut services[0]).docker_socket.is_none(), "{text}");
+        }
     }
 }
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{DEPENDS_ON_LABEL, ExternalKind, Stack, StackService, StoredFile};
+use cluster_compose::stack::{
+    COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, ExternalKind, Stack, StackService, StoredFile,
+};
 use cluster_compose::values::port::written;
 use cluster_compose::values::secrets::kind_number;
 use cluster_model::secrets::FileKind;
@@ -274,19 +276,21 @@ pub fn wanted(
     docker_socket::keep(&mut spec, spec_before);
     order::keep(&mut spec, spec_before);
     order::keep_networks(&mut spec, spec_before);
-    keep_dependencies(spec, spec_before)
+    keep_bookkeeping_labels(spec, spec_before)
 }
 
-/// The label with the dependencies is written only together with another change. Earlier releases did not write it, and a
-/// deploy of the same file must leave their services alone.
-fn keep_dependencies(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
-    let label = before.labels.get(DEPENDS_ON_LABEL);
-    if spec.labels.get(DEPENDS_ON_LABEL) == label {
+/// The labels that a deploy adds for its own use are written only together with another change. Earlier releases did
+/// not write them, and a deploy of the same file must leave their services alone.
+fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
+    const KEYS: [&str; 2] = [DEPENDS_ON_LABEL, COMPOSE_RULES_LABEL];
+    if KEYS.iter().all(|key| spec.labels.get(*key) == before.labels.get(*key)) {
         return spec;
     }
     let mut kept = spec.clone();
-    kept.labels.remove(DEPENDS_ON_LABEL);
-    kept.labels.extend(label.map(|value| (DEPENDS_ON_LABEL.to_owned(), value.clone())));
+    for key in KEYS {
+        kept.labels.remove(key);
+        kept.labels.extend(before.labels.get(key).map(|value| (key.to_owned(), value.clone())));
+    }
     if spec::is_same(before, &kept) { kept } else { spec }
 }
 

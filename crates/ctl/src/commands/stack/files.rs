@@ -57,7 +57,7 @@ pub struct Project {
     pub knows_routes: bool,
     /// The same for Docker sockets.
     pub serves_docker: bool,
-    /// The same for secrets that a container may change.
+    /// False if a manager is known to be of a release without writable secrets.
     allows_writable_secrets: bool,
     /// Those that the cluster has, once it was asked.
     pub volumes: BTreeSet<String>,

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use cluster_compose::stack::DEPENDS_ON_LABEL;
+use cluster_compose::stack::{COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL};
 use cluster_pb::control::v1::{
     ListServicesRequest, ListServicesResponse, ListTasksRequest, ListTasksResponse,
     RemoveServiceRequest, RemoveServiceResponse,
@@ -67,6 +67,7 @@ fn dependency_is_removed_after_the_tasks_of_its_dependents_have_exited() {
 fn missing_label_of_an_earlier_release_is_no_change() {
     let mut old = specs(SHOP);
     assert_eq!(old[2].labels.remove(DEPENDS_ON_LABEL).as_deref(), Some("shop_db"));
+    assert!(old[0].labels.remove(COMPOSE_RULES_LABEL).is_some());
     let (ran, _manager) = run(with_services(old.clone()), SHOP, &["diff"]);
     assert!(ran.code == 0 && !ran.out.contains("service"), "{}{}", ran.out, ran.err);
     let (ran, _manager) = run(with_services(old), &SHOP.replace("app:1", "app:2"), &["diff"]);
