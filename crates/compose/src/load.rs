@@ -128,7 +128,7 @@ impl Loader<'_> {
             }
         }
         let place = SourcePlace { file: file.name.clone(), line: 1 };
-        whole.ok_or_else(|| Problem { place, problem: "is empty".to_owned() })
+        whole.ok_or_else(|| Problem::new(place, "is empty"))
     }
 
     /// `key`: the nearest one above the node.
@@ -138,7 +138,7 @@ impl Loader<'_> {
             Value::Plain(text) | Value::Quoted(text) if text.contains('$') => {
                 let mut unset = Vec::new();
                 let filled = fill(&with_hashes_kept(key, text), known, &mut unset);
-                let filled = filled.map_err(|problem| Problem { place: place.clone(), problem })?;
+                let filled = filled.map_err(|problem| Problem::new(place.clone(), problem))?;
                 // Whatever a variable holds is text.
                 node.value = Value::Quoted(filled);
                 for name in unset {
@@ -335,7 +335,7 @@ impl Loader<'_> {
 fn variables(path: &str, text: &str, known: Known<'_>) -> Result<Vec<dotenv::Pair>, Problem> {
     let place = |line| SourcePlace { file: path.into(), line };
     let read = dotenv::read(text, known);
-    read.map(|read| read.pairs).map_err(|(line, problem)| Problem { place: place(line), problem })
+    read.map(|read| read.pairs).map_err(|(line, problem)| Problem::new(place(line), problem))
 }
 
 #[cfg(test)]

@@ -57,9 +57,9 @@ fn entries(node: &mut Node) -> Result<Vec<(&str, &mut Node)>, Problem> {
         Value::Null => Ok(Vec::new()),
         Value::List(_) => {
             let problem = "begins a list; write each name without a `-` before it".to_owned();
-            Err(Problem { place, problem })
+            Err(Problem::new(place, problem))
         }
-        _ => Err(Problem { place, problem: "needs a block with a name for each part".to_owned() }),
+        _ => Err(Problem::new(place, "needs a block with a name for each part")),
     }
 }
 

@@ -25,6 +25,14 @@ impl fmt::Display for SourcePlace {
 pub struct Problem {
     pub place: SourcePlace,
     pub problem: String,
+    /// The key of a service that the file refers to but does not deploy, if that is the problem.
+    pub absent_service: Option<String>,
+}
+
+impl Problem {
+    pub fn new(place: SourcePlace, problem: impl Into<String>) -> Self {
+        Self { place, problem: problem.into(), absent_service: None }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -124,7 +132,7 @@ impl Node {
     }
 
     pub fn problem(&self, problem: impl Into<String>) -> Problem {
-        Problem { place: self.place.clone(), problem: problem.into() }
+        Problem::new(self.place.clone(), problem)
     }
 
     /// A part that this one says in a shorter form.

@@ -57,7 +57,7 @@ impl<R: BufRead> Reader<'_, R> {
     }
 
     fn refuse(&self, line: usize, problem: impl Into<String>) -> Problem {
-        Problem { place: self.at(line), problem: problem.into() }
+        Problem::new(self.at(line), problem)
     }
 
     fn count(&mut self, more: usize, line: usize) -> Result<(), Problem> {

@@ -4,7 +4,7 @@
 //! rest is read again, until the report has them all.
 
 use cluster_compose::stack::Stack;
-use cluster_compose::{Node, Unset, Value};
+use cluster_compose::{Node, Problem, SourcePlace, Unset, Value};
 use cluster_input::quote::one_line;
 
 use crate::draft::Remark;
@@ -43,7 +43,7 @@ impl Review<'_> {
         &self,
         application: &mut Application,
         root: &Node,
-        mut read: impl FnMut(&Node) -> Result<Stack, String>,
+        mut read: impl FnMut(&Node) -> Result<Stack, Problem>,
     ) {
         let is_project = *self.origin == Origin::Project;
         let (stack, refusals) = read_all(root, &mut read);
@@ -101,7 +101,7 @@ impl Review<'_> {
     /// What the containers of a project would be as a stack.
     fn running(
         &self,
-        read: &mut impl FnMut(&Node) -> Result<Stack, String>,
+        read: &mut impl FnMut(&Node) -> Result<Stack, Problem>,
     ) -> Option<(Stack, Node)> {
         let source = cluster_compose::Source {
             name: "running".to_owned(),
@@ -140,7 +140,7 @@ impl Review<'_> {
 /// The stack without what is refused, if anything is left, and the refusals.
 fn read_all(
     root: &Node,
-    read: &mut impl FnMut(&Node) -> Result<Stack, String>,
+    read: &mut impl FnMut(&Node) -> Result<Stack, Problem>,
 ) -> (Option<Stack>, Vec<String>) {
     let (mut root, mut refusals, mut gone) = (root.clone(), Vec::new(), Vec::new());
     for _ in 0..REFUSALS_MAX {
@@ -148,11 +148,10 @@ fn read_all(
             Ok(stack) => return (Some(stack), refusals),
             Err(refusal) => refusal,
         };
-        let is_cut =
-            place(&refusal).is_some_and(|(file, line, _)| cut(&mut root, file, line, &mut gone));
-        // What only follows from a cut is not the file's fault.
-        if !gone.iter().any(|key| refusal.contains(&format!("there is no service `{key}`"))) {
-            refusals.push(refusal);
+        let is_cut = cut(&mut root, &refusal.place, &mut gone);
+        // A reference to a service that was cut earlier is no mistake in the file.
+        if refusal.absent_service.as_ref().is_none_or(|key| !gone.contains(key)) {
+            refusals.push(refusal.to_string());
         }
         if !is_cut {
             break;
@@ -163,8 +162,8 @@ fn read_all(
 }
 
 /// Takes out what begins on a line. `gone` gets the keys of services that go as a whole.
-fn cut(root: &mut Node, file: &str, line: u32, gone: &mut Vec<String>) -> bool {
-    let is_it = |node: &Node| *node.place.file == *file && node.place.line == line as usize;
+fn cut(root: &mut Node, place: &SourcePlace, gone: &mut Vec<String>) -> bool {
+    let is_it = |node: &Node| node.place == *place;
     for (section, objects) in root.map_mut().into_iter().flat_map(|root| root.iter_mut()) {
         let Some(objects) = objects.map_mut() else { continue };
         let is_whole = |node: &Node| {
@@ -203,8 +202,8 @@ fn cut_below(node: &mut Node, is_it: &impl Fn(&Node) -> bool) -> bool {
     }
 }
 
-/// The parts of `FILE:LINE: TEXT`.
-fn place(message: &str) -> Option<(&str, u32, &str)> {
+/// Splits `FILE:LINE: TEXT` into the columns of the report.
+fn split_location(message: &str) -> Option<(&str, u32, &str)> {
     message.match_indices(": ").find_map(|(end, _)| {
         let (file, line) = message[..end].rsplit_once(':')?;
         Some((file, line.parse().ok()?, &message[end + 2..]))
@@ -218,7 +217,7 @@ fn first_file(application: &Application) -> String {
 /// A refusal or a notice of `stack deploy`.
 fn of_reader(application: &Application, weight: Weight, message: &str) -> Finding {
     let first = first_file(application);
-    let (file, line, text) = place(message).unwrap_or((&first, 1, message));
+    let (file, line, text) = split_location(message).unwrap_or((&first, 1, message));
     let is_of = |key: &&str| {
         let rest = text.strip_prefix("services.").and_then(|rest| rest.strip_prefix(key));
         rest.is_some_and(|rest| rest.starts_with(['.', ':']))

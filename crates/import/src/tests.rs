@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 
 use cluster_compose::stack::{self, Stack, Surroundings};
-use cluster_compose::{Loaded, Node, Outside, Source, emit, load};
+use cluster_compose::{Loaded, Node, Outside, Problem, Source, emit, load};
 use cluster_pb::types::v1 as pb;
 use serde_json::{Value, json};
 
@@ -84,7 +84,7 @@ fn tree_of(files: &[impl AsRef<Path>]) -> Loaded {
     load(&sources, &Outside { variables: &|_| None, read: &|_| Err(String::new()) }).unwrap()
 }
 
-fn read(application: &Application, root: &Node) -> Result<Stack, String> {
+fn read(application: &Application, root: &Node) -> Result<Stack, Problem> {
     let around = Surroundings {
         name: &application.name,
         folder: application.files[0].parent().unwrap(),
@@ -98,7 +98,7 @@ fn read(application: &Application, root: &Node) -> Result<Stack, String> {
         serves_docker: true,
         allows_writable_secrets: true,
     };
-    stack::read(root, &around).map_err(|problem| problem.to_string())
+    stack::read(root, &around)
 }
 
 /// One application, as the command imports it into a folder.

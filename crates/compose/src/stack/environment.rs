@@ -82,8 +82,8 @@ fn pairs_of(
     notices: &mut Vec<Notice>,
 ) -> Result<Vec<(String, Option<String>)>, Problem> {
     let place = |line| SourcePlace { file: path.text().unwrap_or_default().into(), line };
-    let read = read_env_file(text, known)
-        .map_err(|(line, problem)| Problem { place: place(line), problem })?;
+    let read =
+        read_env_file(text, known).map_err(|(line, problem)| Problem::new(place(line), problem))?;
     for (line, name) in read.unset {
         let unset = Unset { name, place: place(line), dollar: Unset::IN_QUOTES };
         notices.push(Notice { at: unset.place.to_string(), effect: unset.effect() });

@@ -19,13 +19,12 @@ pub fn link(
     chosen: &[(&str, Part<'_>)],
     members: &mut [StackService],
 ) -> Result<(), Problem> {
-    let absent = |name: &str| absent(name, services);
     for (key, part) in chosen {
         if let Some(links) = part.get("links") {
             for item in links.items()? {
                 let (on, alias) = item.text()?.split_once(':').unwrap_or((item.text()?, ""));
                 let other = members.iter_mut().find(|member| member.key == on);
-                let other = other.ok_or_else(|| item.refuse(absent(on)))?;
+                let other = other.ok_or_else(|| refuse_absent(&item, on, services))?;
                 let task = other.spec.task.get_or_insert_default();
                 let options =
                     task.container.get_or_insert_default().options.get_or_insert_default();
@@ -45,11 +44,11 @@ pub fn link(
             }
         }
         if let Some(mode) = part.get("network_mode") {
-            share_network(&mode, key, part, chosen, members, &absent)?;
+            share_network(&mode, key, part, chosen, members, services)?;
         }
         if let Some(from) = part.get("volumes_from") {
             for item in from.items()? {
-                take_mounts(&item, key, members, &absent)?;
+                take_mounts(&item, key, members, services)?;
             }
         }
         let keys: BTreeSet<String> = members.iter().map(|member| member.key.clone()).collect();
@@ -58,7 +57,7 @@ pub fn link(
         for Dependency { on, until, .. } in member.after.clone() {
             let Some(other) = members.iter_mut().find(|member| member.key == on) else {
                 let at = part.get("depends_on").unwrap_or(part.clone());
-                return Err(at.refuse(absent(&on)));
+                return Err(refuse_absent(&at, &on, services));
             };
             if until == Until::Completed {
                 deploy::end(&mut other.spec);
@@ -66,6 +65,11 @@ pub fn link(
         }
     }
     Ok(())
+}
+
+/// Refuses a reference to the service `name`, which is not among the chosen services.
+fn refuse_absent(reference: &Part<'_>, name: &str, services: &Part<'_>) -> Problem {
+    Problem { absent_service: Some(name.to_owned()), ..reference.refuse(absent(name, services)) }
 }
 
 /// Explains why none of the chosen services has this name.
@@ -90,7 +94,7 @@ fn share_network(
     part: &Part<'_>,
     chosen: &[(&str, Part<'_>)],
     members: &mut [StackService],
-    absent: &dyn Fn(&str) -> String,
+    services: &Part<'_>,
 ) -> Result<(), Problem> {
     let text = mode.text()?;
     let Some(mut owner) = network_owner(text, chosen) else { return Ok(()) };
@@ -114,9 +118,9 @@ fn share_network(
     let Some(name) =
         members.iter().find(|member| member.key == owner).map(|other| other.spec.name.clone())
     else {
-        return Err(
-            mode.refuse(format!("{}. Without it, traffic would go another way", absent(owner)))
-        );
+        let mut problem = refuse_absent(mode, owner, services);
+        problem.problem.push_str(". Without it, traffic would go another way");
+        return Err(problem);
     };
     if let Some(ports) =
         part.get("ports").filter(|ports| ports.items().is_ok_and(|all| !all.is_empty()))
@@ -156,14 +160,14 @@ fn take_mounts(
     item: &Part<'_>,
     to: &str,
     members: &mut [StackService],
-    absent: &dyn Fn(&str) -> String,
+    services: &Part<'_>,
 ) -> Result<(), Problem> {
     let (from, mode) = item.text()?.split_once(':').unwrap_or((item.text()?, "rw"));
     let container = |member: &StackService| {
         member.spec.task.as_ref().and_then(|task| task.container.clone()).unwrap_or_default()
     };
     let theirs = members.iter().find(|member| member.key == from).map(container);
-    let theirs = theirs.ok_or_else(|| item.refuse(absent(from)))?;
+    let theirs = theirs.ok_or_else(|| refuse_absent(item, from, services))?;
     let Some(member) = members.iter_mut().find(|member| member.key == to) else { return Ok(()) };
     if member.after.iter().all(|known| known.on != from) {
         member.after.push(Dependency::on_start_of(from));

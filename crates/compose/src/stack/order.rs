@@ -25,7 +25,7 @@ pub fn by_dependency(members: Vec<StackService>) -> Result<Vec<StackService>, Pr
             let circle: Vec<&str> = waiting.iter().map(|member| member.key.as_str()).collect();
             let problem =
                 format!("services depend on each other in a circle: {}", circle.join(", "));
-            return Err(Problem { place: waiting[0].place.clone(), problem });
+            return Err(Problem::new(waiting[0].place.clone(), problem));
         };
         ordered.push(waiting.remove(next));
     }

@@ -16,7 +16,7 @@ pub fn name_files(files: &mut [StoredFile], members: &[StackService]) -> Result<
     for file in files.iter_mut().filter(|file| file.template) {
         let refuse = |problem: String| {
             let problem = format!("{} {}: {problem}", file.kind.name(), file.name);
-            Problem { place: file.place.clone(), problem }
+            Problem::new(file.place.clone(), problem)
         };
         template::check(&file.content).map_err(|problem| match file.kind {
             FileKind::Config => refuse(problem),

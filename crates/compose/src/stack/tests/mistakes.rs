@@ -130,3 +130,12 @@ fn what_was_written_by_mistake_is_told_in_its_place() {
         assert!(said.contains(place) && said.contains(wanted), "{said}");
     }
 }
+
+#[test]
+fn reference_to_an_absent_service_names_it_in_a_field() {
+    for key in ["links: [db]", "depends_on: [db]", "volumes_from: [db]", "network_mode: service:db"]
+    {
+        let problem = stack(&format!("services:\n  web:\n    image: a\n    {key}\n")).unwrap_err();
+        assert_eq!(problem.absent_service.as_deref(), Some("db"), "{problem}");
+    }
+}

@@ -3,8 +3,8 @@
 mod view;
 
 use cluster_client::Error;
-use cluster_compose::Node;
-use cluster_compose::stack::written_folders;
+use cluster_compose::stack::{self, Stack, written_folders};
+use cluster_compose::{Node, Problem};
 use cluster_import::engine::Reader;
 use cluster_import::moving::specs;
 use cluster_import::{Application, Draft, Review, Snapshot, Swarm, files};
@@ -111,17 +111,19 @@ fn review(
             // `--go` imports them, however large they are.
             project.volumes = project.with_surroundings(|around| written_folders(&root, around));
             let unset = std::mem::take(&mut project.loaded.unset);
-            let read = |root: &Node| {
-                project.loaded.root = root.clone();
-                let stack = project.read().and_then(|stack| check(&stack).map(|()| stack));
-                stack.map_err(told)
-            };
             let review = Review { docker, all, draft: &draft, origin: &origin, unset: &unset };
-            review.judge(&mut application, &root, read);
+            review.judge(&mut application, &root, |root| read_checked(&project, root));
         }
         Err(error) => Review::refuse(&mut application, &told(error)),
     }
     Ok(application)
+}
+
+/// Reads a tree in the project's surroundings, with the checks that need no cluster.
+fn read_checked(project: &Project, root: &Node) -> Result<Stack, Problem> {
+    let stack = project.with_surroundings(|around| stack::read(root, around))?;
+    check(&stack).map_err(|refusal| Problem::new(refusal.place, told(refusal.error)))?;
+    Ok(stack)
 }
 
 fn load(application: &mut Application) -> Result<Project, Error> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cluster_client::{Client, Error};
+use cluster_compose::SourcePlace;
 use cluster_compose::stack::{
     COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, ExternalKind, Stack, StackService, StoredFile,
 };
@@ -17,6 +18,18 @@ use super::outcome::has_ended;
 use super::present::{Present, name_of, stack_of};
 use super::{fixed, routes};
 use crate::commands::service::{check as spec, docker_socket, order};
+
+/// An error that one line of a Compose file causes.
+pub struct Refusal {
+    pub place: SourcePlace,
+    pub error: Error,
+}
+
+impl From<Refusal> for Error {
+    fn from(Refusal { place, error }: Refusal) -> Self {
+        Self { message: format!("{place}: {}", error.message), ..error }
+    }
+}
 
 /// Refuses what cannot work, so that nothing is changed by half.
 pub fn admit(stack: &Stack, present: &Present) -> Result<(), Error> {
@@ -113,7 +126,7 @@ fn folder_behind(volume: &pb::VolumeSpec) -> Option<&str> {
 }
 
 /// Refuses what cannot work in any cluster.
-pub fn check(stack: &Stack) -> Result<(), Error> {
+pub fn check(stack: &Stack) -> Result<(), Refusal> {
     stack.services.iter().try_for_each(|member| {
         check_spec(member)?;
         refuse_taken_ports(stack, member, std::iter::empty(), "publish another port")
@@ -122,7 +135,7 @@ pub fn check(stack: &Stack) -> Result<(), Error> {
 }
 
 /// Refuses what no manager would take, by the file's own key.
-fn check_spec(member: &StackService) -> Result<(), Error> {
+fn check_spec(member: &StackService) -> Result<(), Refusal> {
     let Some((field, problem)) = spec::problem(&member.spec) else { return Ok(()) };
     /// What Compose calls otherwise.
     const KEYS: [(&str, &str); 9] = [
@@ -148,13 +161,14 @@ fn check_spec(member: &StackService) -> Result<(), Error> {
         Some((own, place)) => (place, format!("{}.{own}", member.key)),
         None => (&member.place, format!("{}: {field}", member.key)),
     };
-    let error = Error::usage(format!("{place}: services.{at}: {problem}"));
-    Err(match field.as_str() {
+    let error = Error::usage(format!("services.{at}: {problem}"));
+    let error = match field.as_str() {
         "name" if validate::name("", &member.key).is_ok() => {
             error.hint("the stack's name is a part of it: a shorter one helps")
         }
         _ => error,
-    })
+    };
+    Err(Refusal { place: place.clone(), error })
 }
 
 fn admit_service(stack: &Stack, member: &StackService, present: &Present) -> Result<(), Error> {
@@ -173,7 +187,7 @@ fn admit_service(stack: &Stack, member: &StackService, present: &Present) -> Res
         );
     }
     let others = present.services.iter().filter(|other| stack_of(other) != Some(&stack.name));
-    refuse_taken_ports(stack, member, others, "publish another port, or remove that service")
+    Ok(refuse_taken_ports(stack, member, others, "publish another port, or remove that service")?)
 }
 
 /// A service with another name than before begins beside the old one, which keeps its ports and routes.
@@ -192,7 +206,7 @@ fn refuse_taken_ports<'a>(
     member: &'a StackService,
     others: impl Iterator<Item = &'a pb::Service>,
     hint: &str,
-) -> Result<(), Error> {
+) -> Result<(), Refusal> {
     let own = stack.services.iter().take_while(|other| other.key != member.key);
     let own = own.map(|other| (other.spec.name.as_str(), &other.spec.ports));
     let others: Vec<(&str, &Vec<pb::PortSpec>)> =
@@ -205,10 +219,10 @@ fn refuse_taken_ports<'a>(
                 && !other.host
         };
         if let Some((other, _)) = others.iter().find(|(_, ports)| ports.iter().any(is_same)) {
-            let (place, key, port) = (&member.place, &member.key, written(port));
-            let message =
-                format!("{place}: services.{key}.ports: {port}: service `{other}` has this port");
-            return Err(Error::refused(message).hint(hint));
+            let (key, port) = (&member.key, written(port));
+            let message = format!("services.{key}.ports: {port}: service `{other}` has this port");
+            let error = Error::refused(message).hint(hint);
+            return Err(Refusal { place: member.place.clone(), error });
         }
     }
     Ok(())

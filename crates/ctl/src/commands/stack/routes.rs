@@ -4,12 +4,12 @@ use cluster_client::Error;
 use cluster_compose::stack::{Share, Stack, StackService, excludes, is_web_port};
 use cluster_pb::types::v1 as pb;
 
-use super::compare::gone;
+use super::compare::{Refusal, gone};
 use super::present::{Present, name_of, stack_of};
 use crate::commands::service::routing::{self, RoutingChange};
 
 /// Refuses routes and ports that two services of the file cannot have together.
-pub fn check(stack: &Stack) -> Result<(), Error> {
+pub fn check(stack: &Stack) -> Result<(), Refusal> {
     for member in &stack.services {
         // Routes are told from the side that has them; a service may also be in its own way.
         let wanted = Share { port: None, ..Share::wanted_by(member) };
@@ -47,7 +47,7 @@ fn refuse_beside<'a>(
 ) -> Result<(), Error> {
     let others: Vec<_> = others.map(|other| (name_of(other), Share::held_by(other))).collect();
     let mut members = stack.services.iter();
-    members.try_for_each(|it| refuse(it, Share::wanted_by(it), others.iter().copied(), hint))
+    Ok(members.try_for_each(|it| refuse(it, Share::wanted_by(it), others.iter().copied(), hint))?)
 }
 
 fn refuse<'a>(
@@ -55,11 +55,12 @@ fn refuse<'a>(
     wanted: Share<'_>,
     mut others: impl Iterator<Item = (&'a str, Share<'a>)>,
     hint: &str,
-) -> Result<(), Error> {
+) -> Result<(), Refusal> {
     let Some(why) = others.find_map(|(owner, held)| wanted.clash(held, owner)) else {
         return Ok(());
     };
-    Err(Error::refused(format!("{}: services.{}: {why}", member.place, member.key)).hint(hint))
+    let error = Error::refused(format!("services.{}: {why}", member.key)).hint(hint);
+    Err(Refusal { place: member.place.clone(), error })
 }
 
 /// Whether another service has to give up a route, or port 80 or 443, before this one can be written.
