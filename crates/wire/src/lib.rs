@@ -9,6 +9,7 @@ pub mod dispatch;
 pub mod error;
 pub mod event;
 pub mod held;
+pub mod images;
 pub mod ingress;
 pub mod log_target;
 pub mod object;

@@ -111,7 +111,7 @@ async fn handle(
             let needed = in_use(&node.data).await;
             let known = store.list().await.map_err(refused)?;
             let Some(found) = known.iter().find(|known| known.reference == name) else {
-                return Err(format!("there is no image {name} on this node"));
+                return Err(cluster_wire::images::absent_error(&name.to_string()));
             };
             if needed.digests.contains(&found.manifest_digest) {
                 return Err(format!("a container on this node uses {name}"));

@@ -2,13 +2,11 @@
 
 use cluster_client::Error;
 use cluster_pb::control::v1::{NodeImages, RemoveImagesRequest};
+use cluster_wire::images::is_absent;
 
 use super::{refuse_failures, tell_left_out};
 use crate::invocation::{Invocation, for_each};
 use crate::text::bytes;
-
-/// What workers say who do not have an image that they are to remove.
-pub const NOT_HERE: &str = "there is no image ";
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -72,9 +70,8 @@ pub async fn prune(args: &PruneArgs, invocation: &mut Invocation) -> Result<(), 
 
 /// Nodes that never had the image are as they should be, if some other had it.
 fn is_gone(image: &str, only: Option<&str>, nodes: &[NodeImages]) -> Result<(), Error> {
-    let has_none = |node: &&NodeImages| node.error.starts_with(NOT_HERE);
-    refuse_failures(&format!("remove {image}"), nodes.iter().filter(|node| !has_none(node)))?;
-    match nodes.iter().all(|node| has_none(&node)) {
+    refuse_failures(&format!("remove {image}"), nodes.iter().filter(|node| !is_absent(node)))?;
+    match nodes.iter().all(is_absent) {
         true => {
             let message = match only {
                 Some(node) => format!("{node} has no image `{image}`"),

@@ -17,6 +17,7 @@ use cluster_model::registry::repository;
 use cluster_pb::control::v1::{
     ListImagesRequest, NodeImages, RemoveImagesRequest, ResolveImageRequest,
 };
+use cluster_wire::images::is_absent;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
@@ -24,7 +25,6 @@ use tokio::net::unix::pipe;
 use super::checks::Plan;
 use super::moving::{Move, Wait};
 use crate::commands::image::load::put_on_workers;
-use crate::commands::image::rm::NOT_HERE;
 
 const UNLOADED_WITHIN: Duration = Duration::from_secs(10);
 
@@ -86,7 +86,8 @@ pub async fn origins(
     Ok(origins)
 }
 
-/// Docker can ask for any digest, but has no login. The workers have the cluster's logins, but only look up tags.
+/// Asks Docker first, which can look up any digest but has no login. The workers have the cluster's logins, but can only
+/// look up tags.
 async fn is_in_registry(it: &mut Move<'_>, name: &str, digest: &str) -> Result<bool, Error> {
     if is_public(&it.docker, name, digest).await {
         return Ok(true);
@@ -194,7 +195,7 @@ pub async fn unload_helper(it: &mut Move<'_>, folders: &[Folder]) {
     for node in nodes_of(folders) {
         let request =
             RemoveImagesRequest { node: node.to_owned(), image: helper::name(it.name), all: false };
-        let keeps = |node: &NodeImages| !node.error.is_empty() && !node.error.starts_with(NOT_HERE);
+        let keeps = |node: &NodeImages| !node.error.is_empty() && !is_absent(node);
         while it
             .client
             .remove_images(request.clone())
