@@ -116,10 +116,10 @@ pub struct Finding {
     pub topic: Topic,
 }
 
-/// What a finding is about, where a decision depends on that.
+/// The subject of a finding, for the decisions that depend on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Topic {
-    /// Where the data of the volume with this name comes from. `--data-from` and `--use-existing` settle that.
+    /// The source of the named volume's data, which `--data-from` or `--use-existing` selects.
     VolumeData(String),
     /// A container differs from the project's files.
     Drift,

@@ -34,7 +34,7 @@ pub fn repo_digest<'a>(name: &str, image: &'a Value) -> Option<RepoDigest<'a>> {
     })
 }
 
-/// Lets Docker ask the registry for this digest, without a login. Any failure counts as no.
+/// Whether Docker finds this digest in the registry without a login. Returns false if the request fails.
 pub async fn is_public(docker: &Reader, name: &str, digest: &str) -> bool {
     let path = format!("/distribution/{}/json", escaped(&format!("{name}@{digest}")));
     docker.get(&path).await.is_ok_and(|found| found["Descriptor"]["digest"] == digest)

@@ -74,7 +74,7 @@ fn is_ignored(path: &Path) -> bool {
         || path.iter().any(|name| IGNORED_FOLDER_NAMES.iter().any(|ignored| name == *ignored))
 }
 
-/// Reports the files that the stack does not provide. `has_own_files` says that the stack comes from the project's own
+/// Reports the files that the stack does not provide. `has_own_files` is true if the stack comes from the project's own
 /// Compose files, which declare all its secrets and configs.
 pub fn remarks(
     application: &Application,

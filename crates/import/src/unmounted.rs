@@ -14,7 +14,7 @@ use crate::moving::additions::container;
 use crate::tree::find;
 use crate::{Application, Holder, Snapshot, Topic, Volume};
 
-/// Adds those volumes and `./folders` to the application's volumes, and corrects the remarks on them.
+/// Adds the volumes and `./folders` that no container mounts to the application's volumes, and corrects the remarks on them.
 pub fn add_volumes(
     application: &mut Application,
     docker: &Snapshot,

@@ -160,7 +160,7 @@ fn found(name: &str, uses: &[Use<'_>], sides: &Sides<'_>) -> Vec<Found> {
     let volume = sides.application.volumes.iter().find(|volume| volume.name == name);
     for holder in volume.into_iter().flat_map(|volume| &volume.holders) {
         let (hostname, address) = (holder.hostname.clone(), holder.address.clone());
-        // No container mounts it there now. It counts if no running container has the data, or the user says so.
+        // No container mounts it there now. It is used if no running container has the data, or if the user selects it.
         if all.iter().all(|known| known.machine.hostname != hostname) {
             let machine = Machine { hostname, address, is_local: holder.is_local };
             let path = holder.folder.to_str().map(str::to_owned);

@@ -1,4 +1,4 @@
-//! Removes services of a stack in the reverse order of their dependencies, so that each can hand over its last writes.
+//! Removes services of a stack in the reverse order of their dependencies, so that each can flush its last writes.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Does not wait for the tasks of the services that are removed last.
+/// Removes the services group by group. It does not wait for the tasks of the services that are removed last.
 pub async fn remove_services(
     services: Vec<&pb::Service>,
     client: &mut Client,
