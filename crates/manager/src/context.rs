@@ -52,13 +52,13 @@ impl Context {
     }
 
     /// Proposes a change for the data of volumes, or its substitute if a manager is too old for it.
-    pub async fn change_data(&self, change: DataChange) -> Result<(), Failure> {
+    pub async fn change_data(&self, change: DataChange) -> Result<(u64, Reply), Failure> {
         let (substitute, at_ms) = (change.for_older_managers(), self.clock.now_ms());
         let proposed = self.propose(Command::ChangeData { change, at_ms }).await;
         let is_too_new = proposed.as_ref().is_err_and(|it| it.code == Code::NotUnderstood);
         match substitute.filter(|_| is_too_new) {
-            Some(change) => self.propose(Command::ChangeData { change, at_ms }).await.map(drop),
-            None => proposed.map(drop),
+            Some(change) => self.propose(Command::ChangeData { change, at_ms }).await,
+            None => proposed,
         }
     }
 

@@ -253,7 +253,7 @@ impl Part {
     /// Whether a backup or restore under way has fields that 0.3.0 cannot read.
     pub(crate) fn uses_backup_sets(&self) -> bool {
         self.backups.run.iter().any(|run| !run.set.is_empty() || run.awaits_repository)
-            || self.restore.iter().any(|restore| !restore.set.parts.is_empty())
+            || self.restore.iter().any(|restore| !unset(&restore.set))
     }
 
     /// No task may begin with it at present.

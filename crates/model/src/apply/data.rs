@@ -77,7 +77,8 @@ impl Step<'_> {
             DataChange::RestoreAs { name, spec, volume, part, from, node, ticket } => {
                 self.restore_as((name, spec), (volume, *part, from), *node, *ticket, at_ms)?;
             }
-            DataChange::RollBack { id, version, to, parts, ticket } => {
+            DataChange::RollBack { id, version, to, parts, ticket }
+            | DataChange::RollBackSets { id, version, to, parts, ticket } => {
                 // The software may have gone back by itself.
                 let reply = match self.service_at(*id, *version)?.revision == *to {
                     true => Reply::Service { id: *id, version: *version },
@@ -86,6 +87,9 @@ impl Step<'_> {
                 for (place, (at, number)) in (0..).zip(parts) {
                     self.roll_back_part(at, *number, ticket.wrapping_add(place), at_ms)?;
                     self.edit_part(&at.volume, at.part, |part| part.rolled_back = Some(*id));
+                }
+                if matches!(change, DataChange::RollBackSets { .. }) {
+                    self.link_rollbacks(parts)?;
                 }
                 return Ok(reply);
             }

@@ -51,6 +51,7 @@ fn set_of_data_change(change: &DataChange) -> u8 {
         | DataChange::PromoteReplacements { .. }
         | DataChange::RememberBackupTarget
         | DataChange::RestoreSet { .. }
+        | DataChange::RollBackSets { .. }
         | DataChange::SeparatePasswords
         | DataChange::Part {
             change:

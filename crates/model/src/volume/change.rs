@@ -55,11 +55,13 @@ pub enum DataChange {
     /// As [`PartChange::BeginRun`] for each member of a backup set, all or none. A set may have one member. Tasks are
     /// stopped only after [`PartChange::RepositoryOpened`].
     BeginBackups { runs: Vec<(PartAt, Run, Option<u64>)> },
-    /// As [`PartChange::Restore`] for each member of a backup set, with consecutive tickets. Parts that have data get
-    /// their restored copies in one step, or keep their data if one of them fails.
+    /// As [`PartChange::Restore`] for each part, with consecutive tickets. The parts that have data form a
+    /// [`super::restoring::RestoreSet`].
     RestoreSet { parts: Vec<(PartAt, Earlier, Option<NodeId>)>, home_is_off: bool, ticket: u64 },
     /// The replacements on this node become the second copies, all or none, and keep their tickets and states.
     PromoteReplacements { parts: Vec<PartAt>, node: NodeId },
+    /// As [`DataChange::RollBack`], and the parts on each node form a [`super::restoring::RestoreSet`].
+    RollBackSets { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAt, u64)>, ticket: u64 },
 }
 
 /// A part as its proposer saw it.
@@ -168,8 +170,12 @@ impl DataChange {
     }
 
     /// What to propose instead while a manager of 0.3.0 does not understand this change. Backups must go on during an
-    /// upgrade, so the first member of a set is then backed up alone, and the others when they are due.
+    /// upgrade, so the first member of a set is then backed up alone, and the others when they are due. A rollback
+    /// finishes part by part.
     pub fn for_older_managers(&self) -> Option<Self> {
+        if let DataChange::RollBackSets { id, version, to, ref parts, ticket } = *self {
+            return Some(DataChange::RollBack { id, version, to, parts: parts.clone(), ticket });
+        }
         let DataChange::BeginBackups { runs } = self else { return None };
         let (at, run, after) = runs.first()?.clone();
         Some(DataChange::Part { at, change: PartChange::BeginRun { run, after } })

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::change::PartAt;
 use super::protection::Form;
-use super::{PartCopy, PartName, unset};
+use super::{Outcome, PartCopy, PartName, unset};
 use crate::id::{NodeId, ServiceId};
 
 /// So long what was set aside stays.
@@ -65,12 +65,15 @@ pub struct Restore {
     /// The part has no other data, so a try that fails is repeated.
     #[serde(default, skip_serializing_if = "unset")]
     pub is_needed: bool,
-    /// Empty unless it restores a member of a backup set.
+    /// Empty unless other parts are restored together with this one.
     #[serde(default, skip_serializing_if = "unset")]
     pub set: RestoreSet,
 }
 
-/// Parts whose restored copies replace their data in one step, or not at all.
+/// Parts that all get their restored data, or all keep their present data. They stay closed until that is decided.
+///
+/// A member that is restored in place has its new data as soon as it is staged. If another member fails, a second
+/// restore brings back the data that the first one set aside.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreSet {
@@ -78,6 +81,9 @@ pub struct RestoreSet {
     pub parts: Vec<PartAt>,
     /// The copy of this part is complete, and waits for the others.
     pub is_staged: bool,
+    /// This restore undoes that of a failed set, and is retried until it works. The part then gets this outcome.
+    #[serde(default, skip_serializing_if = "unset")]
+    pub undoes: Option<Outcome>,
 }
 
 /// Where restored data comes from.
@@ -113,6 +119,11 @@ impl Aside {
 impl Restore {
     pub fn is_dump(&self) -> bool {
         self.origin.is_dump()
+    }
+
+    /// Whether a failed try is followed by another, because no task may start on the data that the part has.
+    pub fn is_retried(&self) -> bool {
+        self.is_needed || self.set.undoes.is_some()
     }
 }
 

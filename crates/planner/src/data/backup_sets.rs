@@ -76,12 +76,13 @@ pub fn begin(state: &State, at: &PartAt, run: Run, partners: &[PartAt]) -> DataC
 
 /// Why the restore must end: that of another member of its set has failed or was cancelled.
 pub(super) fn failed_member(state: &State, restore: &Restore) -> Option<String> {
-    let is_pending =
-        |part: &Part| part.restore.iter().any(|other| other.set.parts == restore.set.parts);
+    // A member whose restore is being undone is not the one that failed.
+    let is_member = |it: &Restore| it.set.parts == restore.set.parts || it.set.undoes.is_some();
+    let is_pending = |part: &Part| part.restore.as_ref().is_some_and(is_member);
     let mut members = restore.set.parts.iter().map(|at| (at, find(state, at).map(|it| it.1)));
     let (at, part) = members.find(|(_, part)| !part.is_some_and(is_pending))?;
     let why = part.and_then(|part| part.restored.as_ref()?.error.as_deref());
-    Some(format!("{at} of the same backup set was not restored: {}", why.unwrap_or("it changed")))
+    Some(format!("{at} of the same set was not restored: {}", why.unwrap_or("it changed")))
 }
 
 /// A dump has a moment of its own, and files that are read while in use have none.

@@ -24,12 +24,15 @@ pub(super) fn plan(plan: &mut Plan<'_>, group: &Group, at: &PartAt) {
         }
         return;
     };
+    let in_place = part.is_restored_in_place();
     if let Some(why) = backup_sets::failed_member(&state, restore) {
-        let (ticket, error) = (restore.ticket, Some(why));
-        plan.change(at, PartChange::Finished { ticket, error, backup: None });
+        // Until the home has reported a restore in place, it is unknown whether there is anything to undo.
+        if !in_place || restore.set.is_staged {
+            let (ticket, error) = (restore.ticket, Some(why));
+            plan.change(at, PartChange::Finished { ticket, error, backup: None });
+        }
         return;
     }
-    let in_place = part.is_restored_in_place();
     match restore.node {
         // What changes the part itself may have been done, and only its home knows.
         Some(node) if state.is_down(node) && !in_place => {

@@ -51,7 +51,7 @@ pub struct Args {
     #[arg(long = "as", value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
     as_volume: Option<String>,
 
-    /// Also restore the other volumes of the backup's set, so that all have the data of one moment
+    /// Also restore the volumes that were backed up or set aside with it, so that all have the data of one moment
     #[arg(long, conflicts_with_all = ["snapshot", "as_volume", "cancel"])]
     together: bool,
 

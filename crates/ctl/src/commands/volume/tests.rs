@@ -1,5 +1,6 @@
 //! Whole command lines against a scripted manager.
 
+mod aside_sets;
 mod backup_sets;
 mod protecting;
 mod recovering;

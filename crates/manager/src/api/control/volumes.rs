@@ -126,7 +126,7 @@ pub async fn finish_volume(
 }
 
 async fn change(context: &Context, change: DataChange) -> Result<(), Failure> {
-    Box::pin(context.change_data(change)).await
+    Box::pin(context.change_data(change)).await.map(drop)
 }
 
 fn part_at<'a>(state: &'a State, volume: &str, part: &str) -> Result<(PartAt, &'a Part), Failure> {

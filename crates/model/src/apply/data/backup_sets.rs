@@ -3,6 +3,8 @@
 //! The members of a set know each other by their list of parts. One command writes that list into all of them, so two
 //! parts with the same list always belong to the same attempt.
 
+use std::collections::BTreeMap;
+
 use super::not_now;
 use crate::apply::Step;
 use crate::command::Refusal;
@@ -50,14 +52,28 @@ impl Step<'_> {
         ticket: u64,
         at_ms: u64,
     ) -> Result<(), Refusal> {
-        let mut set = Vec::new();
         for (place, (at, from, node)) in (0..).zip(parts) {
             self.begin_restore(at, from, (*node, home_is_off), ticket.wrapping_add(place), at_ms)?;
-            // A part without data has nothing to keep. Its restore is repeated until it works, and its tasks wait.
-            if self.restore_of(at).is_some_and(|it| !it.is_needed && it.epoch != at.epoch) {
-                set.push(at.clone());
-            }
         }
+        self.link_restores(parts.iter().map(|(at, ..)| at.clone()).collect());
+        Ok(())
+    }
+
+    /// The parts of a task have one home, so a failure does not hold up the replicas on other nodes.
+    pub(super) fn link_rollbacks(&mut self, parts: &[(PartAt, u64)]) -> Result<(), Refusal> {
+        let mut sets: BTreeMap<NodeId, Vec<PartAt>> = BTreeMap::new();
+        for (at, _) in parts {
+            sets.entry(self.part_at(at)?.1.home).or_default().push(at.clone());
+        }
+        for set in sets.into_values() {
+            self.link_restores(set);
+        }
+        Ok(())
+    }
+
+    fn link_restores(&mut self, mut set: Vec<PartAt>) {
+        // A part without data has nothing to keep. Its restore is repeated until it works, and its tasks wait.
+        set.retain(|at| self.restore_of(at).is_some_and(|it| !it.is_needed && !it.is_dump()));
         for at in &set {
             self.edit_part(&at.volume, at.part, |part| {
                 if let Some(restore) = &mut part.restore {
@@ -65,7 +81,6 @@ impl Step<'_> {
                 }
             });
         }
-        Ok(())
     }
 
     /// A member of a set waits until all are staged. If one fails instead, the planner ends the others.
@@ -75,6 +90,12 @@ impl Step<'_> {
         error: Option<String>,
         at_ms: u64,
     ) {
+        let has_new_data =
+            self.restore_of(at).is_some_and(|it| it.set.is_staged && it.epoch == at.epoch);
+        if has_new_data && let Some(why) = &error {
+            self.undo_restore(at, why, at_ms);
+            return;
+        }
         let set = self.restore_of(at).map(|it| it.set.parts.clone()).unwrap_or_default();
         if set.is_empty() || error.is_some() {
             self.finish_restore(at, error, at_ms);

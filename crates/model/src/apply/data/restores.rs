@@ -87,7 +87,7 @@ impl Step<'_> {
     /// It is tried until it works, or waits for a node, for one that is down, or for a task that serves.
     fn may_never_end(&self, part: &Part, restore: &Restore) -> bool {
         let mut tasks = part.tasks.iter().filter_map(|id| self.state.task(*id));
-        restore.is_needed
+        restore.is_retried()
             || restore.node.is_none_or(|node| self.state.is_down(node))
             || restore.is_dump() && !tasks.any(|task| task.serves())
     }
@@ -148,8 +148,11 @@ impl Step<'_> {
             let Some(restore) = part.restore.take() else { return };
             let has_failed = error.is_some();
             part.restored = Some(Outcome { ticket: restore.ticket, at_ms, error });
-            if has_failed && restore.is_needed {
+            if has_failed && restore.is_retried() {
                 part.restore = Some(Restore { node: None, ..restore });
+            } else if restore.set.undoes.is_some() {
+                changed_in_place(part, &restore, at_ms);
+                part.restored = restore.set.undoes;
             } else if restore.epoch == part.epoch {
                 // A dump that broke off has changed the part, too.
                 if !has_failed || restore.is_dump() {
@@ -158,6 +161,26 @@ impl Step<'_> {
             } else if let Some(node) = restore.node.filter(|_| !has_failed) {
                 replace(volume, part, &restore, (node, is_away), at_ms);
             }
+        });
+    }
+
+    /// Replaces a restore that was done in place by one of the data that it set aside. The part stays closed.
+    pub(super) fn undo_restore(&mut self, at: &PartAt, why: &str, at_ms: u64) {
+        self.tell_owner(&at.volume, &format!("the restore of {at} is undone: {why}"), at_ms);
+        self.change_part(&at.volume, at.part, at_ms, |volume, part| {
+            let Some(done) = part.restore.take() else { return };
+            changed_in_place(part, &done, at_ms);
+            let copies = vec![volume.copy(&at.volume, at.part, part.epoch)];
+            let outcome = Outcome { ticket: done.ticket, at_ms, error: Some(why.to_owned()) };
+            part.restore = Some(Restore {
+                // Its first try gets a ticket with its node.
+                ticket: 0,
+                node: None,
+                origin: Origin::Aside { copies, number: done.sets_aside },
+                sets_aside: volume.next_epoch(),
+                set: RestoreSet { undoes: Some(outcome), ..RestoreSet::default() },
+                ..done
+            });
         });
     }
 

@@ -128,7 +128,7 @@ fn of_data(command: &Command) -> Option<Told> {
             DataChange::OrderTakeover { parts, .. } => {
                 (&parts.first()?.volume, "a takeover was ordered".to_owned())
             }
-            DataChange::RollBack { parts, to, .. } => {
+            DataChange::RollBack { parts, to, .. } | DataChange::RollBackSets { parts, to, .. } => {
                 (&parts.first()?.0.volume, format!("its return to revision {to} was ordered"))
             }
             _ => return None,

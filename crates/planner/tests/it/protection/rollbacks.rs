@@ -1,7 +1,8 @@
 //! Rollbacks with data after an update that failed.
 
 use cluster_model::RolloutState;
-use cluster_model::volume::restoring::Snapshot;
+use cluster_model::volume::change::Earlier;
+use cluster_model::volume::restoring::{Origin, Snapshot};
 use cluster_planner::data::{snapshots_to_go_back, volumes_without_snapshots};
 use cluster_planner::explain;
 
@@ -103,4 +104,83 @@ fn new_revision_gets_the_data_that_failed_to_go_back() {
     world.set_image(DB, "db:3");
     world.settle_through_waits();
     assert_eq!(world.serving(DB, 3), 2);
+}
+
+/// Rolls both volumes back as a set. The restore of `log` fails.
+fn fail_in_a_set(is_data_first: bool) -> World {
+    let mut world = paused(3);
+    report_snapshots(&mut world, "log");
+    let parts = going_back(&world).expect("both have a snapshot");
+    let version = world.state.service(DB).expect("there").version;
+    let change = DataChange::RollBackSets { id: DB, version, to: 1, parts, ticket: 10 };
+    world.change(change).expect("begun");
+    world.protect(1);
+    let mut reports = [("log", Some("no space left")), ("data", None)];
+    if is_data_first {
+        reports.reverse();
+    }
+    for (volume, error) in reports {
+        assert!(world.part("data").is_closed());
+        world.finish(volume, error);
+        world.protect(2);
+    }
+    world
+}
+
+#[test]
+fn part_that_went_back_is_undone_if_another_volume_of_its_task_fails() {
+    for is_data_first in [true, false] {
+        let mut world = fail_in_a_set(is_data_first);
+        let replaced = world.part("data").asides[0].number;
+        let undo = world.part("data").restore.clone().expect("the rollback is undone");
+        assert!(matches!(undo.origin, Origin::Aside { number, .. } if number == replaced));
+        assert_eq!((undo.node, world.state.format()), (Some(world.part("data").home), 10));
+
+        world.finish("data", None);
+        let outcome = world.part("data").restored.clone().expect("ended");
+        assert_eq!(outcome.ticket, 10, "the command waits for this ticket");
+        assert!(outcome.error.is_some_and(|it| it.contains("log/1") && it.contains("no space")));
+        assert!(world.state.failed_rollback(world.part("data")).is_some());
+    }
+}
+
+#[test]
+fn no_revision_starts_until_a_failed_rollback_is_undone() {
+    let mut world = fail_in_a_set(true);
+    world.finish("data", Some("the disk is busy"));
+    world.set_image(DB, "db:3");
+    world.protect(15);
+    assert!(world.part("data").is_closed() && world.part("log").tasks.is_empty());
+    world.finish("data", None);
+    world.settle_through_waits();
+    assert_eq!(world.serving(DB, 3), 2);
+}
+
+#[test]
+fn set_aside_data_of_a_rollback_is_restored_as_a_set() {
+    let mut world = paused(3);
+    report_snapshots(&mut world, "log");
+    let parts = going_back(&world).expect("both have a snapshot");
+    let version = world.state.service(DB).expect("there").version;
+    let change = DataChange::RollBackSets { id: DB, version, to: 1, parts, ticket: 10 };
+    world.change(change).expect("begun");
+    for volume in ["data", "log"] {
+        world.protect(1);
+        world.finish(volume, None);
+    }
+    world.protect(5);
+    assert_eq!(world.serving(DB, 1), 2);
+    let [data, log] = ["data", "log"].map(|volume| world.part(volume).asides[0].clone());
+    assert_eq!(data.at_ms, log.at_ms, "clients recognize the set by this time");
+
+    let parts = vec![
+        (world.at("data"), Earlier::Aside(data.number), None),
+        (world.at("log"), Earlier::Aside(log.number), None),
+    ];
+    world.change(DataChange::RestoreSet { parts, home_is_off: false, ticket: 20 }).expect("begun");
+    world.protect(1);
+    world.finish("data", None);
+    world.finish("log", Some("no space left"));
+    world.protect(2);
+    assert!(world.part("data").restore.iter().any(|restore| restore.set.undoes.is_some()));
 }

@@ -194,6 +194,16 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             "data-roll-back",
             data(DataChange::RollBack { id: SERVICE, version: 9, to: 1, parts, ticket: 7 }),
         ),
+        (
+            "data-roll-back-sets",
+            data(DataChange::RollBackSets {
+                id: SERVICE,
+                version: 9,
+                to: 1,
+                parts: vec![(at(1), 8)],
+                ticket: 7,
+            }),
+        ),
         ("data-cancel-restores", data(DataChange::CancelRestores { restores: vec![(at(1), 6)] })),
         ("data-lose-machines", data(DataChange::LoseMachines)),
         ("data-begin-backups", data(DataChange::BeginBackups { runs })),

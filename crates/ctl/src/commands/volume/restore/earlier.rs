@@ -49,15 +49,11 @@ pub fn parted(args: &Args) -> Result<(&str, Option<u64>), Error> {
             format!("`{text}` names the data already: leave out --at, --backup and --snapshot");
         return Err(Error::usage(message));
     }
-    if args.together {
-        let message = format!("`{text}` is set-aside data, which is restored one part at a time");
-        return Err(Error::usage(message).hint("leave out --together"));
-    }
     Ok((part, Some(number)))
 }
 
 impl Earlier {
-    /// Also returns the part's full name and, with `--together`, the other members of the backup's set.
+    /// Also returns the part's full name and, with `--together`, the other members of its set.
     pub async fn find(
         args: &Args,
         named: &str,
@@ -67,7 +63,17 @@ impl Earlier {
     ) -> Result<(String, Self, Vec<Member>), Error> {
         if let Some(number) = aside.or(args.snapshot) {
             let (shown, earlier) = kept(named, number, aside.is_some(), volumes)?;
-            return Ok((shown, earlier, Vec::new()));
+            let members = match &earlier {
+                Self::Aside(aside) if args.together => {
+                    Member::of_aside(&Target::of(shown.clone(), volumes), aside, volumes)
+                }
+                _ => Vec::new(),
+            };
+            if args.together && members.is_empty() {
+                let message = format!("no other part was set aside together with {shown}~{number}");
+                return Err(Error::refused(message).hint("leave out --together"));
+            }
+            return Ok((shown, earlier, members));
         }
         let now_ms = invocation.clock.now_ms();
         let at_ms = args.at.map(|at| at.at_ms(now_ms, Zone::local)).transpose()?;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_client::Error;
-use cluster_pb::control::v1::{Backup, ListBackupsResponse, SetMember, Volume};
+use cluster_pb::control::v1::{Backup, ListBackupsResponse, SetAside, SetMember, Volume};
 
 use super::earlier::{Earlier, Target};
 use super::{Args, costs};
@@ -13,7 +13,7 @@ use crate::invocation::Invocation;
 pub struct Member {
     /// `VOLUME/PART`
     pub shown: String,
-    backup: Backup,
+    earlier: Earlier,
 }
 
 /// The backups of the parts that share a set with the named one, by `VOLUME/PART`.
@@ -23,7 +23,35 @@ pub struct Partners(BTreeMap<String, Vec<Backup>>);
 impl Member {
     pub fn to_request(&self) -> SetMember {
         let (volume, part) = part(&self.shown);
-        SetMember { volume, part, backup: Some(self.backup.clone()) }
+        let (backup, set_aside) = match &self.earlier {
+            Earlier::Backup(backup) => (Some(backup.clone()), 0),
+            Earlier::Aside(aside) => (None, aside.number),
+            Earlier::Snapshot(_) => (None, 0),
+        };
+        SetMember { volume, part, backup, set_aside }
+    }
+
+    /// Returns the other parts of the same task whose data was set aside in one step with this data.
+    pub fn of_aside(target: &Target, aside: &SetAside, volumes: &[Volume]) -> Vec<Self> {
+        let (Some(own), Some(own_part)) = (target.volume, target.part) else { return Vec::new() };
+        let shares_service = |it: &&Volume| it.services.iter().any(|it| own.services.contains(it));
+        let is_of_set = |it: &&SetAside| it.at_ms == aside.at_ms && it.node == aside.node;
+        let mut members = Vec::new();
+        for volume in volumes.iter().filter(shares_service) {
+            for other in &volume.parts {
+                let Some(found) = other.set_aside.iter().find(is_of_set) else { continue };
+                let shown = format!("{}/{}", volume.name, other.name);
+                members.push((
+                    other.name.as_str(),
+                    Self { shown, earlier: Earlier::Aside(found.clone()) },
+                ));
+            }
+        }
+        // Replicas on one node are independent of each other, unless they share a part.
+        let is_shared = members.iter().any(|(name, _)| *name == "all");
+        members
+            .retain(|(name, it)| it.shown != target.shown && (is_shared || *name == own_part.name));
+        members.into_iter().map(|(_, member)| member).collect()
     }
 }
 
@@ -60,7 +88,7 @@ impl Partners {
             let found = found.ok_or_else(|| {
                 format!("the set of backup {} lacks its backup of {shown}", backup.id)
             })?;
-            members.push(Member { shown: shown.clone(), backup: found.clone() });
+            members.push(Member { shown: shown.clone(), earlier: Earlier::Backup(found.clone()) });
         }
         Ok(members)
     }
@@ -77,12 +105,23 @@ pub fn costs(
 ) -> Result<Vec<String>, Error> {
     let mut lines = Vec::new();
     let Some(own) = target.volume.filter(|_| args.as_volume.is_none()) else { return Ok(lines) };
-    for Member { shown, backup } in members {
-        let (other, earlier) =
-            (Target::of(shown.clone(), volumes), Earlier::Backup(backup.clone()));
-        lines.extend(costs::of(args, &other, &earlier, now_ms)?);
+    for member in members {
+        let other = Target::of(member.shown.clone(), volumes);
+        lines.extend(costs::of(args, &other, &member.earlier, now_ms)?);
     }
-    let mut partners: Vec<&str> = Vec::new();
+    let set_aside = match earlier {
+        Earlier::Aside(aside) => Member::of_aside(target, aside, volumes),
+        Earlier::Backup(_) | Earlier::Snapshot(_) => Vec::new(),
+    };
+    let mut partners: Vec<&str> = set_aside.iter().map(|member| member.shown.as_str()).collect();
+    if !args.together && !partners.is_empty() {
+        lines.push(format!(
+            "warning: this data was set aside together with that of {}, but only {} is restored, so their data may \
+             not match; add --together to restore all of them.",
+            partners.join(", "),
+            target.shown
+        ));
+    }
     if let Earlier::Backup(backup) = earlier {
         let exists = |name: &str| Target::of(name.to_owned(), volumes).part.is_some();
         partners.extend(backup.set.iter().map(String::as_str));

@@ -76,13 +76,12 @@ fn together_takes_the_newest_complete_set() {
 
 #[test]
 fn together_refuses_data_without_a_complete_set() {
-    for (arguments, code, reason) in [
-        ("db --backup aa02", 1, "lacks its backup of log/1"),
-        ("db --backup aa00", 1, "belongs to no set"),
-        ("db/1~7", 2, "one part at a time"),
+    for (arguments, reason) in [
+        ("db --backup aa02", "lacks its backup of log/1"),
+        ("db --backup aa00", "belongs to no set"),
     ] {
         let (ran, ids) = restore(&format!("{arguments} --together"));
-        assert!(ran.code == code && ids.is_empty(), "{}", ran.err);
+        assert!(ran.code == 1 && ids.is_empty(), "{}", ran.err);
         has(&ran.err, &[reason, "leave out --together"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Admits the restore of a backup set.
+//! Admits the restore of a backup set, or of data that was set aside in one step.
 
 use cluster_model::volume::change::{DataChange, Earlier};
 use cluster_model::volume::protection::Form;
@@ -20,7 +20,9 @@ pub(super) fn restore(
     let partners = request.partners.iter().map(|member| pb::RestoreVolumeRequest {
         volume: member.volume.clone(),
         part: member.part.clone(),
-        source: member.backup.clone().map(Source::Backup),
+        source: Some(
+            member.backup.clone().map_or(Source::SetAside(member.set_aside), Source::Backup),
+        ),
         ..Default::default()
     });
     let (first, _) = part_at(state, &request.volume, &request.part)?;
@@ -29,9 +31,10 @@ pub(super) fn restore(
     for member in std::iter::once(request.clone()).chain(partners) {
         let from = earlier(state, &member)?;
         let is_files = matches!(&from, Earlier::Backup { command, .. } if command.is_empty());
-        if !is_files || !member.as_volume.is_empty() {
-            let message = "field `partners`: only backups of files are restored as a set, and only into their own \
-                           volumes; leave it out";
+        let is_aside = matches!(from, Earlier::Aside(_));
+        if !(is_files || is_aside) || !member.as_volume.is_empty() {
+            let message = "field `partners`: only backups of files and set-aside data are restored as a set, and only \
+                           into their own volumes; leave it out";
             return Err(Failure::new(Code::InvalidField, message));
         }
         let (at, part) = part_at(state, &member.volume, &member.part)?;

@@ -74,8 +74,12 @@ pub async fn roll_back_data(
     unchanged_volumes.retain(|name| going.iter().all(|(at, _)| at.volume != *name));
     let (ticket, at_ms) = (mint(), context.clock.now_ms());
     let parts = going.iter().map(|(at, snapshot)| (at.clone(), snapshot.number)).collect();
-    let change = DataChange::RollBack { id, version: request.version, to, parts, ticket };
-    let command = Command::ChangeData { change, at_ms };
+    let version = request.version;
+    let change = match going.windows(2).any(|pair| pair[0].0.volume != pair[1].0.volume) {
+        true => DataChange::RollBackSets { id, version, to, parts, ticket },
+        false => DataChange::RollBack { id, version, to, parts, ticket },
+    };
+    let command = Command::ChangeData { change: change.clone(), at_ms };
     // Tried here also before the real one: only so is it known what will be set aside.
     let mut after = view.state.clone();
     apply(&mut after, view.applied_index + 1, &command).reply?;
@@ -95,8 +99,8 @@ pub async fn roll_back_data(
     });
     let parts = parts.collect();
     let version = match request.dry_run {
-        true => request.version,
-        false => context.propose(command).await?.0,
+        true => version,
+        false => Box::pin(context.change_data(change)).await?.0,
     };
     Ok(pb::RollBackDataResponse { version, revision: to, parts, ticket, unchanged_volumes })
 }
