@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cluster_model::fit::Seeker;
 use cluster_model::volume::change::PartAt;
-use cluster_model::volume::restoring::Snapshot;
+use cluster_model::volume::restoring::{AsideCause, Snapshot};
 use cluster_model::volume::{Part, PartName};
 use cluster_model::{RolloutKind, Service, State, TaskSpec};
 
@@ -116,7 +116,8 @@ fn reached_parts<'a>(
     reached
 }
 
-/// The newest snapshot of revision `to`, unless that revision came back to the part before the abandoned update.
+/// The snapshot of revision `to` from before the abandoned update, or else the newest one. There is none if revision
+/// `to` came back to the part after that snapshot and before the abandoned update.
 fn snapshot_of<'a>(
     service: &Service,
     part: &'a Part,
@@ -124,15 +125,38 @@ fn snapshot_of<'a>(
     abandoned: Option<u32>,
 ) -> Option<&'a Snapshot> {
     let mut came_back = false;
-    for snapshot in part.snapshots.iter().rev().filter(|it| it.service == service.id) {
+    let mut snapshots = part.snapshots.iter().rev().filter(|it| it.service == service.id);
+    while let Some(snapshot) = snapshots.next() {
         if snapshot.of_revision == to {
-            let is_stale = came_back && abandoned != Some(snapshot.before_revision);
-            return (!is_stale).then_some(snapshot);
+            return match abandoned == Some(snapshot.before_revision) {
+                true if to < snapshot.before_revision => first_attempt(part, snapshot, snapshots),
+                true => Some(snapshot),
+                false => (!came_back).then_some(snapshot),
+            };
         }
         came_back |= snapshot.before_revision == to
             && abandoned.is_some_and(|it| it != snapshot.of_revision);
     }
     None
+}
+
+/// An update that is paused and resumed makes a snapshot at each attempt, and only the first lacks its changes.
+/// `earlier` goes from new to old. There is no result if the snapshot of the first attempt was deleted.
+fn first_attempt<'a>(
+    part: &Part,
+    last: &'a Snapshot,
+    earlier: impl Iterator<Item = &'a Snapshot>,
+) -> Option<&'a Snapshot> {
+    let revisions = [last.of_revision, last.before_revision];
+    let is_of_update = |it: &&Snapshot| {
+        // A restore in between has removed the changes of the attempts before it.
+        let mut restores = part.asides.iter().filter(|aside| aside.cause != AsideCause::Takeover);
+        revisions.contains(&it.of_revision)
+            && revisions.contains(&it.before_revision)
+            && !restores.any(|aside| (it.at_ms..last.at_ms).contains(&aside.at_ms))
+    };
+    let first = earlier.take_while(is_of_update).last().unwrap_or(last);
+    (first.of_revision == last.of_revision).then_some(first)
 }
 
 /// The part itself shows no sign of the update that is taken back, so a snapshot of revision `to` is from an earlier one.

@@ -227,19 +227,24 @@ fn prune(subvolumes: &Subvolumes, part: &pb::SizedPart, needed: &[u64]) -> io::R
     Ok(Kept { notes: notes(subvolumes)?, for_room, recheck_at })
 }
 
-/// Takes the snapshots from old to new. If the newest was made when an update was reverted, it has the data that the
-/// failed revision left, so it goes before the snapshot from the start of that update.
+/// Orders the snapshots from old to new, except that the one from the start of the last update comes last. If that
+/// update was reverted or resumed, the later snapshots contain the changes of its failed revision.
 fn deletion_order(subvolumes: &Subvolumes, mut numbers: Vec<u64>) -> io::Result<Vec<u64>> {
-    if let [.., earlier, newest] = numbers.as_mut_slice() {
-        let history = |number: u64| subvolumes.history(&subvolumes.path(Shelf::Snapshots, number));
-        let (update, revert) = (history(*earlier)?.snapshot, history(*newest)?.snapshot);
-        if update.of.service == revert.of.service
-            && update.of.revision < update.before_revision
-            && (revert.of.revision, revert.before_revision)
-                == (update.before_revision, update.of.revision)
-        {
-            std::mem::swap(earlier, newest);
+    let (mut last_update, mut start) = (None, None);
+    for (place, number) in numbers.iter().enumerate().rev() {
+        let history = subvolumes.history(&subvolumes.path(Shelf::Snapshots, *number))?;
+        let (from, to) = (history.snapshot.of.revision, history.snapshot.before_revision);
+        // A restore changes `replaced`, and removes the changes of the attempts before it.
+        let update = (history.snapshot.of.service, from.min(to), from.max(to), history.replaced);
+        if *last_update.get_or_insert_with(|| update.clone()) != update {
+            break;
         }
+        if from < to {
+            start = Some(place);
+        }
+    }
+    if let Some(start) = start {
+        numbers[start..].rotate_left(1);
     }
     Ok(numbers)
 }

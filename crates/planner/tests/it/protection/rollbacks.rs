@@ -49,6 +49,27 @@ fn failed_slot_of_a_paused_update_goes_back_and_the_others_stay() {
 }
 
 #[test]
+fn resumed_update_goes_back_to_the_snapshot_from_before_its_first_attempt() {
+    let mut world = paused(3);
+    report_snapshots(&mut world, "log");
+    let mut choice_among = |numbers: &[u64]| {
+        // Each attempt has an odd number, and the return to revision 1 has the next one.
+        let snapshot = |number: &u64| {
+            let (of_revision, before_revision) = if number % 2 == 1 { (1, 2) } else { (2, 1) };
+            Snapshot { number: *number, at_ms: *number, service: DB, of_revision, before_revision }
+        };
+        let kept = numbers.iter().map(snapshot).collect();
+        world
+            .change_part("data", PartChange::Snapshots { kept, for_room: false })
+            .expect("reported");
+        going_back(&world).ok().map(|parts| parts[0].1)
+    };
+    assert_eq!(choice_among(&[1, 2, 3, 4]), Some(1));
+    assert_eq!(choice_among(&[1, 3]), Some(1));
+    assert_eq!(choice_among(&[2, 3, 4]), None, "snapshot 3 has the first migration");
+}
+
+#[test]
 fn rollback_is_refused_if_one_volume_of_a_task_has_lost_its_snapshot() {
     let mut world = paused(3);
     let refusal = going_back(&world).expect_err("the update is paused");

@@ -130,12 +130,18 @@ fn snapshot_from_before_a_reverted_update_outlasts_that_of_the_revert() {
     prune(&part, &keeping(1), &[]).expect("pruned");
     assert_eq!(listed(&part), ["1: 1 to 2 has 1"]);
 
-    // A second attempt is an update of its own, and not a revert of the revert.
+    // The update is resumed twice, on data that its first attempt has changed.
     for revision in [2, 1, 2] {
         start(&part, revision, true);
     }
+    prune(&part, &keeping(2), &[]).expect("pruned");
+    assert_eq!(listed(&part), ["1: 1 to 2 has 1", "5: 1 to 2 has 1"]);
+
+    // After a rollback with data, the next attempt is the first again.
+    part.replace(&part.path(Shelf::Snapshots, 1), 9).expect("replaced");
+    start(&part, 2, true);
     prune(&part, &keeping(1), &[]).expect("pruned");
-    assert_eq!(listed(&part), ["5: 1 to 2 has 1"]);
+    assert_eq!(listed(&part), ["6: 1 to 2 has 1"]);
 }
 
 #[tokio::test(start_paused = true)]
