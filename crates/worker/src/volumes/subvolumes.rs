@@ -172,10 +172,10 @@ impl Subvolumes {
         self.file_systems.sync(&self.copy)
     }
 
-    /// Only where the managers say that the home has all of it.
+    /// Deletes `data` with any nested subvolumes. The managers order this only if the home has all of its files.
     pub fn drop_data(&self) -> io::Result<()> {
         let _alone = self.alone()?;
-        self.file_systems.delete(&self.data())?;
+        self.file_systems.delete_recursively(&self.data())?;
         self.file_systems.sync(&self.copy)
     }
 

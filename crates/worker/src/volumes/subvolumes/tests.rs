@@ -91,3 +91,14 @@ fn data_with_a_nested_subvolume_is_not_replaced() {
     copy.replace(&good, 3).expect("replaced");
     assert_eq!(read(&copy.data()), "good");
 }
+
+#[test]
+fn data_with_a_nested_subvolume_is_dropped() {
+    let bench = Bench::new();
+    let copy = bench.btrfs(1);
+    bench.file_systems.create(&copy.data().join("inner")).expect("created");
+    for _ in 0..2 {
+        copy.drop_data().expect("dropped");
+        assert!(!copy.data().exists());
+    }
+}
