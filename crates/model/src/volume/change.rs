@@ -114,7 +114,7 @@ pub enum PartChange {
     DropAside {
         number: u64,
     },
-    /// A user removes what was set aside under this number before its time is over.
+    /// A user removes the set-aside data with this number before it expires.
     RemoveAside {
         number: u64,
     },

@@ -1,8 +1,8 @@
-//! Tasks that run while their data is restored get no connections, because the restore would erase what clients write.
+//! Tasks that run while their data is restored get no connections, because the restore would erase clients' writes.
 //!
-//! This is computed from the restore, and is not stored in the task: its own readiness still says when it can read a
-//! dump. `apply` does not raise the version of the endpoints when a restore begins or ends, since it must agree with
-//! 0.3.0. So equal versions do not imply equal endpoints; ask [`State::has_endpoints_of`].
+//! This is computed from the restore, and is not stored in the task: the task's readiness still decides when the dump
+//! is read. `apply` does not raise the version of the endpoints when a restore begins or ends, since it must agree with
+//! 0.3.0. So equal versions do not imply equal endpoints; compare them with [`State::has_endpoints_of`].
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ impl State {
         Some((volume, name))
     }
 
-    /// Whether a restore keeps connections away from the task, whatever its health check says.
+    /// Whether a restore keeps connections away from the task, regardless of its health check.
     pub fn awaits_restore(&self, task: &Task) -> bool {
         self.awaited_restore(task).is_some()
     }

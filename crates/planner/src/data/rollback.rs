@@ -61,7 +61,7 @@ pub fn volumes_without_snapshots(state: &State, service: &Service, to: u32) -> V
     written.into_iter().filter(keeps_none).map(str::to_owned).collect()
 }
 
-/// What the user can do while the service waits after [`State::failed_rollback`].
+/// The commands that end the wait of a service after [`State::failed_rollback`].
 pub fn failed_rollback_remedy(service: &Service) -> String {
     let (name, to) = (&service.spec.name, service.revision);
     format!(

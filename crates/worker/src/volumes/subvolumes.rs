@@ -226,7 +226,7 @@ impl Subvolumes {
         Ok(self.history(&self.data())?.replaced == self.aside_name(number))
     }
 
-    /// Deletes the set-aside data that users `removed`, and what has expired and is not `kept`. Returns whether any was
+    /// Deletes the set-aside data that users `removed`, or that has expired and is not `kept`. Returns whether any was
     /// deleted. A failed deletion is only logged, so that it does not hold up snapshots and second copies.
     pub fn prune_asides(&self, kept: &[u64], removed: &[u64]) -> io::Result<bool> {
         let mut has_deleted = false;

@@ -1,4 +1,4 @@
-//! Cancels a restore, if the part can go back to what it was before.
+//! Cancels a restore, if the part can keep its previous data.
 
 use super::not_now;
 use crate::apply::Step;
@@ -37,10 +37,10 @@ fn objection(at: &PartAt, part: &Part, restore: &Restore) -> Option<String> {
         return Some(format!("has no data yet; `clusterctl volume rm {volume}` ends its restore"));
     }
     if restore.is_needed {
-        // A reset would also delete what was set aside.
+        // A reset would also delete the set-aside data.
         let remedy = match part.asides.last() {
             Some(aside) => format!(
-                "`clusterctl volume restore {at}~{}` brings back what was set aside last",
+                "`clusterctl volume restore {at}~{}` restores the newest set-aside data",
                 aside.number
             ),
             None => format!(
@@ -51,7 +51,7 @@ fn objection(at: &PartAt, part: &Part, restore: &Restore) -> Option<String> {
     }
     // Its worker may be exchanging the data at this moment, so no task may start until it has reported.
     (part.is_restored_in_place() && !restore.is_dump()).then(|| {
-        "is being replaced in one step, which cannot be cancelled; afterwards, restore what it sets aside"
+        "is being replaced in one step, which cannot be cancelled; afterwards, restore the set-aside data"
             .to_owned()
     })
 }

@@ -12,8 +12,8 @@ use crate::commands::volume::view::BackupView;
 use crate::local_time::Zone;
 use crate::text::ago;
 
-const NO_CONNECTIONS: &str = "The task gets no new connections meanwhile. What clients write over open ones may \
-                              be lost, so stop them first.";
+const NO_CONNECTIONS: &str = "The task gets no new connections meanwhile, except on ports with mode=host. Writes \
+                              over those ports or over open connections may be lost, so stop their clients first.";
 
 /// Refuses what needs another flag, so that nobody agrees in vain.
 pub fn of(
