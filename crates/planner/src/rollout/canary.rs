@@ -31,7 +31,8 @@ pub(super) fn plan(view: &StageView<'_>, survey: &Survey<'_>, steps: &mut Steps)
         .slots
         .iter()
         .filter(|standing| standing.outdated && !is_canary(view, standing))
-        .filter(|standing| !standing.must_leave_node(view))
+        // After a cancelled drain, the replacement may still be in the slot.
+        .filter(|standing| !standing.must_leave_node(view) && standing.slot.newcomer().is_none())
         .filter_map(|standing| Some((standing.slot.holder()?, standing)))
         .collect();
     candidates.sort_unstable_by_key(|(holder, _)| (!view.is_live(holder), holder.slot));

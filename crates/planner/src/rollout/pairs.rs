@@ -100,7 +100,12 @@ fn fate(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
     }
     let is_ready = !runs_beside(view) && view.is_prepared(new);
     if leaves(view, old) && !takes_leaving(view, slot, old) {
-        return if new.serves() || is_ready { Fate::HandOver } else { Fate::Withdraw };
+        // A slot has room for two tasks only, so an unpromoted canary makes way for the drain's replacement, which
+        // has the old revision. This stage runs before `drain`, which would hand the slot to any serving newcomer.
+        // The canary stays if it alone serves the slot, or if the old task is bound to its node and cannot move.
+        let keeps_old_revision = canary && view.serves(old) && old.extras.target.is_none();
+        let takes_over = (new.serves() || is_ready) && !keeps_old_revision;
+        return if takes_over { Fate::HandOver } else { Fate::Withdraw };
     }
     if new.serves() && !canary {
         let settle_ms = view.survey().settle_ms;

@@ -110,7 +110,7 @@ fn check_start_first(moves: &Moves<'_>, after: &State, service: &Service) {
     }
 }
 
-/// Canaries cost no old task.
+/// An old task is stopped for an unpromoted canary only if it must leave its node and does not serve.
 fn check_canaries(moves: &Moves<'_>, before: &State, old: &Service, service: &Service) {
     if old.canaries() == 0 || service.canaries() == 0 {
         return;
@@ -119,7 +119,8 @@ fn check_canaries(moves: &Moves<'_>, before: &State, old: &Service, service: &Se
         let node = task.node.and_then(|node| before.node(node)).expect("it runs there");
         let leaves =
             node.spec.availability == Availability::Drain || !service.may_stay(task.revision, node);
-        assert!(leaves, "stopped for a canary: {task:#?}");
+        let serves = task.serves() && !before.is_down(node.id);
+        assert!(leaves && !serves, "stopped for a canary: {task:#?}");
     }
 }
 

@@ -1,8 +1,8 @@
 //! Canaries.
 
-use cluster_model::{Reason, RolloutState, ServiceId, Steer, Task};
+use cluster_model::{Availability, NodeId, Reason, RolloutState, ServiceId, Steer, Task};
 
-use crate::world::{CRASH, UNREADY, World, spec};
+use crate::world::{CRASH, MIB, UNREADY, World, spec};
 
 fn world(canary: u32) -> (World, ServiceId) {
     let mut world = World::with_nodes(3);
@@ -155,4 +155,64 @@ fn no_canaries_are_waited_for_when_there_are_no_slots() {
     world.scale(web, 0);
     world.settle_through_waits();
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
+}
+
+/// One replica runs `image` on node 1, and its canary waits for promotion on node 2.
+fn single_replica_with_canary(image: &str) -> (World, ServiceId) {
+    let mut world = World::with_nodes(1);
+    let mut spec = spec("web", 1);
+    spec.update.canary = 1;
+    spec.task.container.image = image.into();
+    let web = world.create(1, spec);
+    world.settle();
+    world.advance(10);
+    world.join(NodeId(2), 1024 * MIB);
+    // The pause keeps the canary off the old task's node.
+    world.availability(NodeId(1), Availability::Pause);
+    world.set_image(web, "web:2");
+    world.settle_through_waits();
+    assert_eq!(world.spread(web), [1, 1]);
+    assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
+    (world, web)
+}
+
+#[test]
+fn drain_moves_the_old_revision_and_restarts_the_canary() {
+    let (mut world, web) = single_replica_with_canary("web:1");
+    world.availability(NodeId(1), Availability::Drain);
+    for _ in 0..30 {
+        world.plan();
+        assert!(world.serving(web, 1) >= 1, "the old revision serves throughout");
+        world.agents();
+    }
+    world.settle_through_waits();
+    assert_eq!((counts(&world, web), world.spread(web)), ((1, 1), vec![0, 2]));
+    assert_eq!(world.rollout(web).state, RolloutState::AwaitingPromotion);
+    world.steer(web, Steer::Promote).expect("promoted");
+    world.settle_through_waits();
+    assert_eq!(counts(&world, web), (0, 1));
+    assert_eq!(world.rollout(web).state, RolloutState::Completed);
+}
+
+#[test]
+fn promotion_completes_a_drain_if_the_old_revision_cannot_move() {
+    let (mut world, web) = single_replica_with_canary("web:1");
+    world.availability(NodeId(2), Availability::Pause);
+    world.availability(NodeId(1), Availability::Drain);
+    world.settle_through_waits();
+    assert_eq!((counts(&world, web), world.spread(web)), ((1, 0), vec![1, 0]));
+    world.steer(web, Steer::Promote).expect("promoted");
+    world.settle();
+    world.availability(NodeId(2), Availability::Active);
+    world.settle_through_waits();
+    assert_eq!((counts(&world, web), world.spread(web)), ((0, 1), vec![0, 1]));
+}
+
+#[test]
+fn drain_keeps_a_canary_that_alone_serves_its_slot() {
+    let (mut world, web) = single_replica_with_canary(UNREADY);
+    let canary = world.running(web)[0].id;
+    world.availability(NodeId(1), Availability::Drain);
+    world.settle();
+    assert_eq!((world.holder(web, 1).id, counts(&world, web)), (canary, (0, 1)));
 }
