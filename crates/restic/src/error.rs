@@ -82,12 +82,11 @@ const UNREACHABLE: [&str; 9] = [
 ];
 const MISSING: [&str; 4] =
     ["does not exist", "no such file or directory", "nosuchbucket", "nosuchkey"];
-const DAMAGED: [&str; 4] = [
-    "ciphertext verification failed",
-    "repository contains errors",
-    "invalid data returned",
-    "not found in repository",
-];
+/// This proves damage, whatever else the output contains.
+const CORRUPT: &str = "ciphertext verification failed";
+/// These may also follow from a target that fails, so they count only if no other cause is found.
+const DAMAGED: [&str; 3] =
+    ["repository contains errors", "invalid data returned", "not found in repository"];
 
 impl Error {
     pub(crate) fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
@@ -105,11 +104,14 @@ impl Error {
     }
 
     fn from_text(address: &str, said: String) -> Self {
-        // A volume may be called `timeout`.
+        // A volume or one of its files may be called `timeout`.
         let lower = said.replace(address, "").to_lowercase();
+        let lower = lower.split("; ").map(without_file_name).collect::<Vec<_>>().join("; ");
         let address = address.to_owned();
         let has = |words: &[&str]| words.iter().any(|words| lower.contains(words));
-        if has(&["wrong password"]) {
+        if has(&[CORRUPT]) {
+            Self::Damaged { said }
+        } else if has(&["wrong password"]) {
             Self::WrongPassword { address }
         } else if has(&["already locked"]) {
             Self::Locked { address, said }
@@ -140,6 +142,18 @@ impl Error {
             _ => false,
         }
     }
+}
+
+/// Removes the name of the user's file from an error line of `restore` or `check`. `restore` does not quote the path,
+/// so the part of a name that follows `: ` remains.
+fn without_file_name(line: &str) -> String {
+    if let Some(rest) = line.strip_prefix("ignoring error for ") {
+        let (path, cause) = rest.split_once(": ").unwrap_or((rest, ""));
+        // The cause may repeat the path.
+        return cause.replace(&format!("{path}:"), ":");
+    }
+    let quoted = line.split_once(": file \"").or_else(|| line.split_once(": dir node \""));
+    quoted.map_or(line, |(tree, _)| tree).to_owned()
 }
 
 /// restic would try again for up to a quarter of an hour.
@@ -181,5 +195,45 @@ mod tests {
         assert!(matches!(error(Some(12)), Error::WrongPassword { .. }));
         assert!(matches!(error(Some(1)), Error::Unreachable { .. }));
         assert!(matches!(error(None), Error::Unreachable { .. }));
+    }
+
+    fn classify(lines: &[&str]) -> Error {
+        Error::from_exit("/backups", Some(1), lines.join("; "))
+    }
+
+    #[test]
+    fn file_names_do_not_hide_damage() {
+        for name in ["timeout", "Forbidden.html", "wrong password", "Re: timeout"] {
+            let restore = classify(&[
+                &format!("ignoring error for /data/{name}: ciphertext verification failed"),
+                &format!("ignoring error for /data/{name}: UtimesNano: no such file or directory"),
+                "There were 2 errors",
+            ]);
+            assert!(matches!(restore, Error::Damaged { .. }), "{restore:?}");
+            let check = classify(&[
+                &format!("tree 3be70b62: file {name:?} blob 1443bc74 not found in index"),
+                &format!("tree 3be70b62: dir node {name:?} has no subtree"),
+                "repository contains errors",
+            ]);
+            assert!(matches!(check, Error::Damaged { .. }), "{check:?}");
+        }
+    }
+
+    #[test]
+    fn cause_of_a_file_error_decides_its_kind() {
+        let error =
+            |cause: &str| classify(&[&format!("ignoring error for /data/forbidden: {cause}")]);
+        assert!(matches!(error("invalid data returned"), Error::Damaged { .. }));
+        assert!(matches!(error("dial tcp: i/o timeout"), Error::Unreachable { .. }));
+        assert!(matches!(error("open /out/data/forbidden: is a directory"), Error::Failed { .. }));
+    }
+
+    #[test]
+    fn check_of_an_unreachable_target_is_not_damage() {
+        let error = classify(&[
+            "tree 3be70b62: Get \"https://s3.example/bucket\": dial tcp: i/o timeout",
+            "repository contains errors",
+        ]);
+        assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
     }
 }

@@ -94,7 +94,8 @@ async fn damage_is_found_by_a_check_and_by_a_restore() {
     let from = folder.path().join("from");
     fs::create_dir(&from).unwrap();
     let numbers: String = (0..20_000u64).map(|n| (n * n).to_string()).collect();
-    fs::write(from.join("file"), numbers).unwrap();
+    // The name appears in restic's output, and must not be taken for the cause.
+    fs::write(from.join("timeout"), numbers).unwrap();
     let repository = made(folder.path()).await;
     let id = repository.store_folder(LABEL, &from, 0).await.unwrap();
     repository.check(1, 1).await.unwrap();
