@@ -83,7 +83,7 @@ const UNREACHABLE: [&str; 9] = [
 const MISSING: [&str; 4] =
     ["does not exist", "no such file or directory", "nosuchbucket", "nosuchkey"];
 /// This proves damage, whatever else the output contains.
-const CORRUPT: &str = "ciphertext verification failed";
+pub(crate) const CORRUPT: &str = "ciphertext verification failed";
 /// These may also follow from a target that fails, so they count only if no other cause is found.
 const DAMAGED: [&str; 3] =
     ["repository contains errors", "invalid data returned", "not found in repository"];

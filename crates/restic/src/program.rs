@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
 use crate::child::{Setup, Shown};
-use crate::error::{Error, is_first_retry, is_hopeless, is_noise, is_skipped_file};
+use crate::error::{CORRUPT, Error, is_first_retry, is_hopeless, is_noise, is_skipped_file};
 use crate::progress::{Waiting, stalls};
 use crate::repository::Repository;
 use crate::target::Access;
@@ -259,7 +259,9 @@ impl Said {
                 self.lines.push_back(line);
             }
             if self.lines.len() > LINES_MAX {
-                self.lines.pop_front();
+                // Each damaged file causes a second, unspecific error, which must not displace the proof of damage.
+                let keeps_first = self.lines.front().is_some_and(|first| first.contains(CORRUPT));
+                self.lines.remove(usize::from(keeps_first));
             }
         }
     }
@@ -278,4 +280,22 @@ fn in_memory(content: &[u8]) -> io::Result<File> {
     file.set_permissions(fs::Permissions::from_mode(0o600))?;
     file.write_all(content)?;
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_errors_do_not_displace_the_proof_of_damage() {
+        let mut said = Said::default();
+        for cause in [CORRUPT, "UtimesNano: no such file or directory"] {
+            for file in 0..LINES_MAX {
+                said.keep(&format!("ignoring error for /data/{file}: {cause}"));
+            }
+        }
+        assert_eq!(said.lines.len(), LINES_MAX);
+        let error = Error::from_exit("/backups", Some(1), Vec::from(said.lines).join("; "));
+        assert!(matches!(error, Error::Damaged { .. }), "{error:?}");
+    }
 }
