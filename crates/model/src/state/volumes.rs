@@ -203,13 +203,34 @@ impl State {
     }
 }
 
-/// What of a part is sent to nodes.
+/// The fields of a part that are sent to workers. A change of one of them wakes the workers' sessions.
 fn place(part: &Part) -> impl PartialEq {
+    // The pattern names every field, so that a new field cannot be forgotten here.
+    let Part {
+        home,
+        epoch,
+        transfer,
+        trouble,
+        second,
+        replacement,
+        snapshots,
+        asides,
+        removed_asides,
+        backups,
+        restore,
+        lost,
+        written,
+        tasks: _,
+        form: _,
+        restored: _,
+        rolled_back: _,
+        former_backup_target: _,
+    } = part;
     // The last of its data follows once nobody has it any more.
     let is_left = part.is_closed() && !part.is_held();
-    let Part { home, epoch, transfer, trouble, second, snapshots, asides, restore, .. } = part;
     // Its first task brings the size and the number of snapshots with it.
-    let is_in_use = part.is_btrfs() && part.written;
-    let protection = (second, snapshots, asides, restore, &part.backups.run, part.lost, is_in_use);
+    let is_in_use = part.is_btrfs() && *written;
+    let copies = (second, replacement, snapshots, asides, removed_asides);
+    let protection = (copies, restore, &backups.run, lost, is_in_use);
     (home, epoch, transfer, trouble, is_left, protection)
 }

@@ -251,6 +251,19 @@ fn a_drained_node_keeps_the_copies_of_a_task_until_all_replacements_are_current(
 }
 
 #[test]
+fn placing_a_replacement_wakes_the_sessions_of_its_node_and_the_home() {
+    let mut world = copied_world(3, &["data"]);
+    world.availability(world.second("data").node, Availability::Drain);
+    let before = world.state.clone();
+    world.protect(1);
+    let changes = world.state.changes(&before);
+    let woken: Vec<NodeId> = world.state.nodes_at_work(&changes.volumes).collect();
+    let part = world.part("data");
+    assert!(woken.contains(&part.home), "{woken:?}");
+    assert!(woken.contains(&part.replacement.as_ref().expect("placed").node), "{woken:?}");
+}
+
+#[test]
 fn a_replacement_can_take_over_right_after_its_promotion() {
     let mut world = copied_world(3, &["data"]);
     world.availability(world.second("data").node, Availability::Drain);
