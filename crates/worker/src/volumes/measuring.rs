@@ -41,9 +41,14 @@ pub fn measure(volumes: &Volumes, wanted: Vec<pb::SizedPart>) -> Vec<pb::Measure
 }
 
 /// What the folder takes of the disk.
-fn used(folder: &Path, until: Instant) -> io::Result<u64> {
+pub(super) fn used(folder: &Path, until: Instant) -> io::Result<u64> {
     let mut bytes = 0;
-    for entry in fs::read_dir(folder)? {
+    let removed = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
+    let entries = match fs::read_dir(folder) {
+        Err(error) if removed.contains(&error.kind()) => return Ok(0),
+        entries => entries?,
+    };
+    for entry in entries {
         if Instant::now() > until {
             return Err(io::ErrorKind::TimedOut.into());
         }
