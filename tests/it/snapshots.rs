@@ -54,6 +54,10 @@ fn earlier_data_comes_back_and_what_it_replaces_is_kept() {
     assert_eq!(read("db"), "damaged\n");
     good(&cluster, "service rollback --with-data --yes db");
     assert_eq!(read("db"), "revision 3\n");
+    // The service keeps its version when only the data goes back, and the command must still end.
+    write("damaged again");
+    good(&cluster, "service rollback --with-data --yes --to 3 db");
+    assert_eq!(read("db"), "revision 3\n");
 
     good(&cluster, "volume restore db/1 --snapshot 2 --as older --yes");
     create(&cluster, "older", "");
@@ -66,7 +70,7 @@ fn earlier_data_comes_back_and_what_it_replaces_is_kept() {
     let other = if home == "worker-1" { "worker-2" } else { "worker-1" };
     good(&cluster, &format!("volume move db/1 {other}"));
     assert_eq!(read("db"), "damaged\n");
-    let aside = part()["set_aside"][1]["name"].as_str().expect("set aside").to_owned();
+    let aside = part()["set_aside"][2]["name"].as_str().expect("set aside").to_owned();
     good(&cluster, &format!("volume restore {aside} --yes"));
     assert_eq!(read("db"), "revision 3\n");
 }

@@ -3,7 +3,7 @@
 use cluster_model::volume::change::{DataChange, PartAt};
 use cluster_model::volume::copies::Cause;
 use cluster_model::volume::restoring::{ASIDE_MS, AsideCause};
-use cluster_model::{Command, RolloutKind, ServiceId, apply};
+use cluster_model::{Command, Reply, RolloutKind, ServiceId, apply};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::data::group::Groups;
 use cluster_planner::data::{parts_to_take_over, snapshots_to_go_back, volumes_without_snapshots};
@@ -100,7 +100,11 @@ pub async fn roll_back_data(
     let parts = parts.collect();
     let version = match request.dry_run {
         true => version,
-        false => Box::pin(context.change_data(change)).await?.0,
+        // A service that already has the revision keeps its version, which is then older than the log index.
+        false => match Box::pin(context.change_data(change)).await? {
+            (_, Reply::Service { version, .. }) => version,
+            (index, _) => index,
+        },
     };
     Ok(pb::RollBackDataResponse { version, revision: to, parts, ticket, unchanged_volumes })
 }
