@@ -88,7 +88,16 @@ pub async fn run(work: Work, args: &Args, invocation: &mut Invocation) -> Result
     }
     let look = |_: &Volume, part: &VolumePart| progress(work, begun, &shown, part);
     let ended = Watch::from(args.wait).part(&shown, invocation, look).await?;
-    let view = RunView { part: shown, done: ended.is_some(), backup: ended.flatten() };
+    let mut done = ended.is_some();
+    for partner in &taken.partners {
+        let look = |_: &Volume, part: &VolumePart| {
+            let begun = partner_run(begun, taken.partners.len(), part);
+            progress(work, begun, partner, part)
+        };
+        let watch = Watch::from(args.wait);
+        done = done && Box::pin(watch.part(partner, invocation, look)).await?.is_some();
+    }
+    let view = RunView { part: shown, done, backup: ended.flatten().filter(|_| done) };
     if let Some(backup) = view.backup.as_ref().filter(|_| !args.wait.quiet) {
         let what = if work == Work::Verify { "can be restored" } else { "is made" };
         let (id, facts) = (backup.short_id(), backup.facts());
@@ -98,6 +107,14 @@ pub async fn run(work: Work, args: &Args, invocation: &mut Invocation) -> Result
         Format::Json => invocation.printer.json(&view),
         Format::Table => invocation.printer.data(&view.part),
     }
+}
+
+/// The members of a set have consecutive tickets. Their order is unknown if the backup was already running.
+fn partner_run(own: Begun, partners: usize, part: &VolumePart) -> Begun {
+    let last = part.backups.as_ref().and_then(|backups| backups.backed_up.as_ref());
+    let is_of_set = |ticket: &u64| ticket.abs_diff(own.ticket) <= partners as u64;
+    let ticket = last.map(|last| last.ticket).filter(is_of_set);
+    Begun { ticket: ticket.unwrap_or(own.ticket), ..own }
 }
 
 fn cost(work: Work, volume: &Volume, part: &VolumePart) -> Option<String> {

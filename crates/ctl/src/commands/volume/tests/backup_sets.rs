@@ -1,13 +1,13 @@
-//! Restores of volumes that were backed up as a set.
+//! Backups and restores of volumes that form a set.
 
 use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::control::v1::{
-    Backup, ListBackupsRequest, ListBackupsResponse, RestoreVolumeRequest, RestoreVolumeResponse,
-    Volume,
+    BackUpVolumeRequest, BackUpVolumeResponse, Backup, ListBackupsRequest, ListBackupsResponse,
+    PartBackups, RestoreVolumeRequest, RestoreVolumeResponse, Volume, VolumePart,
 };
 
 use super::part;
-use super::story::{NOW_MS, backup, has};
+use super::story::{NOW_MS, backup, ended, has};
 use crate::testing::fake::Script;
 use crate::testing::{Ran, run};
 
@@ -83,5 +83,36 @@ fn together_refuses_data_without_a_complete_set() {
         let (ran, ids) = restore(&format!("{arguments} --together"));
         assert!(ran.code == 1 && ids.is_empty(), "{}", ran.err);
         has(&ran.err, &[reason, "leave out --together"]);
+    }
+}
+
+fn volume_with(name: &str, backups: PartBackups) -> Volume {
+    let parts = vec![VolumePart { backups: Some(backups), ..part() }];
+    Volume { name: name.into(), parts, ..Volume::default() }
+}
+
+#[test]
+fn a_backup_fails_if_another_member_of_its_set_fails() {
+    for (ticket, error, code, message) in [
+        (10, "", 0, "log/1"),
+        (8, "", 0, "log/1"),
+        (10, "damaged data", 1, "the backup of log/1 failed"),
+        (500, "", 1, "the backup of log/1 was called off"),
+    ] {
+        let volumes = vec![
+            volume_with("db", PartBackups { backed_up: ended(9, ""), ..Default::default() }),
+            volume_with(
+                "log",
+                PartBackups { backed_up: ended(ticket, error), ..Default::default() },
+            ),
+        ];
+        let script = Script { volumes, time_ms: Some(NOW_MS), ..Script::default() }.answer(
+            |_: &BackUpVolumeRequest| {
+                let partners = vec!["log/1".into()];
+                Ok(BackUpVolumeResponse { part: "db/1".into(), ticket: 9, partners })
+            },
+        );
+        let (ran, _manager) = run(script, &["volume", "backup", "db"]);
+        assert!(ran.code == code && ran.err.contains(message), "{ticket}: {}", ran.err);
     }
 }
