@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cluster_client::{Client, Error};
+use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{
     BackUpVolumeRequest, ListBackupsRequest, ListBackupsResponse, Volume, VolumePart,
 };
@@ -183,6 +184,7 @@ pub async fn stored(
     let request = ListBackupsRequest { volume, part };
     let stored = client.with_clock(&invocation.clock).list_backups(request).await?;
     missing(&stored, volumes).iter().for_each(|line| invocation.printer.say(line));
+    suspect(&stored, volumes).iter().for_each(|line| invocation.printer.say(line));
     if !stored.foreign_ids.is_empty() {
         invocation.printer.say(&format!(
             "warning: another cluster made these backups, which `volume restore` takes only with --backup: {}",
@@ -190,6 +192,37 @@ pub async fn stored(
         ));
     }
     Ok(stored)
+}
+
+/// A repository also lists backups that count as failed, and a failed check casts doubt on all of them.
+fn suspect(stored: &ListBackupsResponse, volumes: &[Volume]) -> Option<String> {
+    let (volume, name) = part(&stored.part);
+    let volume = volumes.iter().find(|known| known.name == volume)?;
+    let status = part_of(volume, &name).ok()?.backups.as_ref()?;
+    let newest = stored.backups.last()?;
+    let (shown, hint) = (&stored.part, older_backup_hint(&stored.part));
+    if let Some(check) = status.checked.as_ref().filter(|it| !it.error.is_empty()) {
+        return Some(format!(
+            "warning: the last check of the backups of {shown} failed, so a restore may fail too: {}\nIf it does, {hint}.",
+            one_line(&check.error)
+        ));
+    }
+    let failure = status.backed_up.as_ref().filter(|it| !it.error.is_empty())?;
+    let is_good =
+        status.last.as_ref().is_some_and(|it| it.id == newest.id || it.at_ms >= newest.at_ms);
+    (!is_good).then(|| {
+        format!(
+            "warning: backup {} of {shown} is not recorded as successful, so its restore may fail: {}\nIf it does, {hint}.",
+            newest.id,
+            one_line(&failure.error)
+        )
+    })
+}
+
+pub fn older_backup_hint(shown: &str) -> String {
+    format!(
+        "try an older backup with `volume restore --backup` or `--at`; `clusterctl volume backups {shown}` lists them"
+    )
 }
 
 /// A target that is not mounted looks like one that never had backups.

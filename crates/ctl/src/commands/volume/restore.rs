@@ -17,7 +17,7 @@ use serde::Serialize;
 use self::earlier::{Earlier, Target};
 use super::view::AsideView;
 use super::waiting::{self, Begun, Progress, Watch};
-use super::{all, part};
+use super::{all, backups, part};
 use crate::commands::service::converge::Patience;
 use crate::consent::Consent;
 use crate::invocation::Invocation;
@@ -132,8 +132,18 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             _ => error,
         }
     })?;
+    let follow = |begun: Begun, shown: &str, part: &VolumePart| {
+        let has_ended = begun.outcome(part.restored.as_ref(), part.restoring).is_some();
+        progress(begun, shown, part).map_err(|error| match &earlier {
+            Earlier::Backup(_) if has_ended && error.hint.is_none() => {
+                let hint = backups::older_backup_hint(&target.shown);
+                error.hint(format!("if the backup is damaged, {hint}"))
+            }
+            _ => error,
+        })
+    };
     let begun = Begun { ticket: taken.ticket, at_ms: invocation.clock.now_ms() };
-    let look = |volume: &Volume, part: &VolumePart| match progress(begun, &taken.part, part)? {
+    let look = |volume: &Volume, part: &VolumePart| match follow(begun, &taken.part, part)? {
         Progress::At(_) if earlier.is_dump() && part.tasks == 0 => {
             let none = if volume.services.is_empty() { "; no service uses the volume" } else { "" };
             Ok(Progress::Held(format!("{}: waits for a task to read the dump{none}", taken.part)))
@@ -148,7 +158,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut is_waiting = view.done;
     for (place, member) in (1..).zip(&members) {
         let begun = Begun { ticket: begun.ticket.wrapping_add(place), ..begun };
-        let look = |_: &Volume, part: &VolumePart| progress(begun, &member.shown, part);
+        let look = |_: &Volume, part: &VolumePart| follow(begun, &member.shown, part);
         watch.detach = !is_waiting;
         let restored = Box::pin(watch.part(&member.shown, invocation, look)).await?;
         is_waiting = restored.is_some();

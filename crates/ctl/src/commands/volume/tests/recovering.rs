@@ -176,6 +176,27 @@ fn a_restore_ends_with_the_name_of_what_was_set_aside() {
     let failed = VolumePart { restored: ended(TICKET, "no room"), ..part() };
     let (ran, _manager) = run(&[part(), failed], "volume restore -y db");
     assert!(ran.code == 1 && ran.err.contains("cause: no room"), "{}", ran.err);
+    has(&ran.err, &["try an older backup"]);
+}
+
+#[test]
+fn suspect_backups_are_reported_before_the_confirmation() {
+    let stderr = |backups: PartBackups, line: &str| {
+        run(&[VolumePart { backups: Some(backups), ..part() }], line).0.err
+    };
+    let failed_after = |last: Backup| PartBackups {
+        last: Some(last),
+        backed_up: ended(1, "damaged data"),
+        ..Default::default()
+    };
+    for line in ["volume restore db", "volume backups db"] {
+        let checked = PartBackups { checked: ended(1, "damaged data"), ..Default::default() };
+        has(&stderr(checked, line), &["last check of the backups of db/1 failed", "--at"]);
+        let untrusted = stderr(failed_after(backup("aa01", 7_199_600)), line);
+        has(&untrusted, &["backup aa02 of db/1 is not recorded as successful", "damaged data"]);
+        // The failed attempt stored nothing, so the newest backup is good.
+        assert!(!stderr(failed_after(backup("aa02", 60_000)), line).contains("damaged data"));
+    }
 }
 
 #[test]
