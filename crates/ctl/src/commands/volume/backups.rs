@@ -100,7 +100,7 @@ pub async fn run(work: Work, args: &Args, invocation: &mut Invocation) -> Result
     }
     let view = RunView { part: shown, done, backup: ended.flatten().filter(|_| done) };
     if let Some(backup) = view.backup.as_ref().filter(|_| !args.wait.quiet) {
-        let what = if work == Work::Verify { "can be restored" } else { "is made" };
+        let what = if work == Work::Verify { "can be restored" } else { "was created" };
         let (id, facts) = (backup.short_id(), backup.facts());
         invocation.printer.say(&format!("{}: backup {id} ({facts}) {what}", view.part));
     }
@@ -233,7 +233,7 @@ fn missing(stored: &ListBackupsResponse, volumes: &[Volume]) -> Option<String> {
     let is_there = stored.backups.iter().any(|it| it.id == last.id || it.at_ms >= last.at_ms);
     (!is_there).then(|| {
         format!(
-            "warning: backup {} of {} is missing at {}; see whether all workers have that storage",
+            "warning: backup {} of {} is missing at {}; unless you moved or removed it, check that all workers have that storage",
             last.id,
             Zone::local_or_utc().show(last.at_ms),
             stored.repository
@@ -247,6 +247,12 @@ pub async fn list(args: &ListArgs, invocation: &mut Invocation) -> Result<(), Er
     let volumes = all(false, false, invocation).await?;
     let ListBackupsResponse { part, backups, repository, .. } =
         stored(&args.part, &volumes, invocation).await?;
+    let (volume, _) = super::part(&part);
+    if backups.is_empty() && volumes.iter().all(|known| known.name != volume) {
+        invocation.printer.say(&format!(
+            "warning: this cluster has no volume `{volume}`, and no backups of {part} were found"
+        ));
+    }
     let view =
         ListView { part, repository, backups: backups.into_iter().map(Into::into).collect() };
     let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);

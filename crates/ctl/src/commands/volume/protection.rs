@@ -31,7 +31,7 @@ pub struct Flags {
     #[arg(long, value_name = "NUMBER|off", value_parser = snapshots)]
     snapshots: Option<u32>,
 
-    /// How often to back up each part, to the target of `cluster update --backup-to`; off: only on request
+    /// How often to back up each part, to the target of `cluster update --backup-to`; off or 0s: only on request
     #[arg(long, value_name = "DURATION|off", value_parser = or_off)]
     backup_every: Option<u64>,
 
@@ -178,7 +178,7 @@ impl Costs {
         let has_backup = |part: &VolumePart| part.backups.iter().any(|it| it.last.is_some());
         if keeps_fewer(&before, &after) && volume.parts.iter().any(has_backup) {
             costs.grave(format!(
-                "With the next backup of {}, those beyond {} are removed (so far: {}).",
+                "The next backup of {} removes the backups that --backup-keep {} does not keep (the present value is {}).",
                 volume.name, after.backup_keep, before.backup_keep
             ));
         }

@@ -291,7 +291,7 @@ fn find_part(state: &State, name: &str, part: &str) -> Result<PartName, Failure>
             known if known.is_empty() => {
                 format!("no task has used volume `{name}` yet, so it has no part")
             }
-            known => format!("volume `{name}` has no part `{part}`, but {known}"),
+            known => format!("volume `{name}` has no part `{part}`; its parts are: {known}"),
         };
         Failure::new(Code::NotFound, message)
     })

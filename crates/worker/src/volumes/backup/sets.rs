@@ -265,5 +265,5 @@ fn tickets(items: &[pb::BackUpPart]) -> Vec<u64> {
 /// All members report the error, so it names the one that caused it.
 fn blame(item: &pb::BackUpPart, why: &str) -> String {
     let copy = item.from.as_ref().and_then(|from| from.copy.clone()).unwrap_or_default();
-    format!("{}/{} of its backup set: {why}", copy.volume, copy.part)
+    format!("member {}/{} of the backup set failed: {why}", copy.volume, copy.part)
 }

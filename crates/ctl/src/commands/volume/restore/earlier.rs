@@ -173,7 +173,9 @@ fn choose(
     // Lists show whole seconds, and a time that is copied from one means that backup.
     backups.retain(|backup| at_ms.is_none_or(|at_ms| backup.at_ms / 1000 <= at_ms / 1000));
     let newest = backups.into_iter().max_by_key(|backup| backup.at_ms);
-    newest.ok_or_else(|| format!("has no backup so old: the first is of {}", zone.show(oldest_ms)))
+    newest.ok_or_else(|| {
+        format!("has no backup at or before that time; the oldest is from {}", zone.show(oldest_ms))
+    })
 }
 
 #[cfg(test)]

@@ -115,10 +115,14 @@ pub fn costs(
     };
     let mut partners: Vec<&str> = set_aside.iter().map(|member| member.shown.as_str()).collect();
     if !args.together && !partners.is_empty() {
+        let names = set_aside.iter().filter_map(|member| match &member.earlier {
+            Earlier::Aside(aside) => Some(format!("{}~{}", member.shown, aside.number)),
+            Earlier::Backup(_) | Earlier::Snapshot(_) => None,
+        });
         lines.push(format!(
-            "warning: this data was set aside together with that of {}, but only {} is restored, so their data may \
+            "warning: this data was set aside together with {}, but only {} is restored, so their data may \
              not match; add --together to restore all of them.",
-            partners.join(", "),
+            names.collect::<Vec<_>>().join(", "),
             target.shown
         ));
     }

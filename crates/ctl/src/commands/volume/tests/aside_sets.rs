@@ -38,5 +38,5 @@ fn set_aside_data_is_restored_with_the_other_volumes_of_its_task() {
     assert_eq!(partners, ["log/1~4"], "{}", ran.err);
     let (ran, partners) = restore("db/1~7");
     assert!(ran.code == 0 && partners.is_empty(), "{}", ran.err);
-    has(&ran.err, &["set aside together with that of log/1,", "add --together"]);
+    has(&ran.err, &["set aside together with log/1~4,", "add --together"]);
 }

@@ -116,3 +116,13 @@ fn a_backup_fails_if_another_member_of_its_set_fails() {
         assert!(ran.code == code && ran.err.contains(message), "{ticket}: {}", ran.err);
     }
 }
+
+#[test]
+fn listing_the_backups_of_an_unknown_volume_warns() {
+    let script = Script::default().answer(|_: &ListBackupsRequest| {
+        Ok(ListBackupsResponse { part: "nope/1".into(), ..Default::default() })
+    });
+    let (ran, _manager) = run(script, &["volume", "backups", "nope/1"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    has(&ran.err, &["no volume `nope`, and no backups of nope/1 were found"]);
+}

@@ -91,8 +91,8 @@ fn an_update_keeps_what_it_does_not_name_and_asks_before_it_gives_something_up()
     assert!(update("volume update --backup-keep 24h,7d,4w,12m db").1.is_some());
     for (line, cost) in [
         ("volume update --copies 1 db", "second copy of db/1 on worker-3 is removed"),
-        ("volume update --backup-keep 7d db", "those beyond 7d are removed"),
-        ("volume update --backup-keep 2,24h,7d,4w db", "those beyond 2,24h,7d,4w are removed"),
+        ("volume update --backup-keep 7d db", "--backup-keep 7d does not keep"),
+        ("volume update --backup-keep 2,24h,7d,4w db", "--backup-keep 2,24h,7d,4w does not keep"),
     ] {
         let (said, sent) = update(line);
         assert!(sent.is_none() && said.contains(cost), "{said}");

@@ -73,7 +73,7 @@ fn a_backup_ends_with_its_own_outcome() {
     let parts =
         [part(), with("backup", ended(1, "an earlier failure")), with("", ended(TICKET, ""))];
     let (ran, _manager) = run(&parts, "volume backup db -o json");
-    has(&ran.err, &["read while in use", "backup aa02 (snapshot, 1.4GiB) is made"]);
+    has(&ran.err, &["read while in use", "backup aa02 (snapshot, 1.4GiB) was created"]);
     assert_eq!(serde_json::from_str::<Value>(&ran.out).unwrap()["backup"]["id"], "aa02");
     let (ran, _manager) = run(&[with("", ended(TICKET, "bucket is away"))], "volume backup db");
     assert!(ran.code == 1 && ran.err.contains("cause: bucket is away"), "{}", ran.err);
@@ -151,7 +151,7 @@ fn a_restore_takes_the_data_that_was_named() {
     for (what, why) in [
         ("db --backup aa", "several backups"),
         ("db --backup ff", "no backup `ff`"),
-        ("db --at 9h", "no backup so old"),
+        ("db --at 9h", "no backup at or before that time"),
         ("db --backup dd", "--restore-command; docs/backups.md"),
         ("db --restore-command psql", "consists of files"),
         ("db --snapshot 4", "no snapshot 4"),
