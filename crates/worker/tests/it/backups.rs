@@ -21,6 +21,9 @@ use crate::machine::{on_a_machine, processes, script};
 use crate::site::id;
 
 const FOLDER: Form = Form { size_bytes: 0, btrfs: false };
+/// Backups that overflow their target are smaller than restic's pack size of 16 MiB, because restic 0.14 can deadlock
+/// if an upload fails while it queues the last pack.
+const ONE_PACK_MIB: u64 = 15;
 const EXT4: Form = Form { size_bytes: 16 << 20, btrfs: false };
 const BTRFS: Form = Form { size_bytes: 128 << 20, btrfs: true };
 
@@ -267,7 +270,7 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
         assert_eq!(back_up(1, 9, 5).await, "");
         assert_eq!(back_up(2, 9, 5).await, "");
         assert_eq!(back_up(3, 10, 1).await, "");
-        let error = back_up(4, 30, 1).await;
+        let error = back_up(4, ONE_PACK_MIB, 1).await;
         assert!(error.ends_with("enlarge the target, or lower --backup-keep"), "{error}");
         assert_eq!(backups.listed().await, [("in-use".to_owned(), 10 << 20)]);
         backups.close(2);

@@ -79,7 +79,7 @@ fn a_set_that_fails_leaves_no_member() {
         let backups = Backups::start(&node);
         fs::write(backups.open(1, BTRFS).join("file"), "rows").unwrap();
         // The second member is larger than the disk of its repository.
-        let mut random = fs::File::open("/dev/urandom").unwrap().take(30 << 20);
+        let mut random = fs::File::open("/dev/urandom").unwrap().take(ONE_PACK_MIB << 20);
         let mut file = fs::File::create(backups.open(2, FOLDER).join("file")).unwrap();
         io::copy(&mut random, &mut file).unwrap();
         let disk = backups.open(3, EXT4);
