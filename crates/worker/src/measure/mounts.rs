@@ -14,7 +14,6 @@ use cluster_daemon::metrics::Exposition;
 
 use super::{float, machine};
 use crate::node::data_dir::DataDir;
-use crate::volumes::sized::headroom;
 
 cluster_daemon::metrics! {
     /// Size of the file system.
@@ -141,12 +140,10 @@ impl Call {
 fn statvfs(path: &Path) -> Option<Space> {
     let found = nix::sys::statvfs::statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-    // A volume is reported against its size, even if its image is larger.
-    let extra = headroom::bytes(path, bytes(found.blocks()));
     Some(Space {
-        size_bytes: bytes(found.blocks()) - extra,
-        free_bytes: bytes(found.blocks_free()).saturating_sub(extra),
-        available_bytes: bytes(found.blocks_available()).saturating_sub(extra),
+        size_bytes: bytes(found.blocks()),
+        free_bytes: bytes(found.blocks_free()),
+        available_bytes: bytes(found.blocks_available()),
         files: found.files(),
         files_free: found.files_free(),
     })
@@ -189,20 +186,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-    use crate::volumes::sized::bench::{BTRFS, Bench};
-
-    #[test]
-    fn volume_with_headroom_is_reported_against_its_size() {
-        let bench = Bench::new();
-        let copy = bench.btrfs(1);
-        std::fs::write(copy.data().join("table"), vec![1; 70 << 20]).expect("written");
-        headroom::reserve(&*bench.file_systems, &bench.claim(1), BTRFS.size_bytes).expect("grown");
-        bench.file_systems.sync(copy.copy()).expect("synced");
-        assert_eq!(copy.space().expect("measured").size_bytes, 2 * BTRFS.size_bytes);
-        let space = statvfs(copy.copy()).expect("measured");
-        assert_eq!(space.size_bytes, BTRFS.size_bytes);
-        assert!(space.available_bytes < 58 << 20, "{space:?}");
-    }
 
     #[test]
     fn a_mount_that_hangs_is_waited_for_once_and_asked_again_when_it_has_answered() {

@@ -93,25 +93,11 @@ pub(super) fn size(image: &File) -> io::Result<Option<u64>> {
 /// What was written since the last commit, up to 30 seconds ago, and still counts as free in `statvfs`. None: the image
 /// is no mounted btrfs.
 pub(super) fn uncounted_bytes(image: &Path) -> Option<u64> {
-    data_counter(image, "bytes_reserved")
-}
-
-/// The data that is only in the page cache so far. It also counts as free in `statvfs`.
-pub(super) fn dirty_bytes(image: &Path) -> Option<u64> {
-    data_counter(image, "bytes_may_use")
-}
-
-/// The data of all subvolumes, without metadata. Data moves through the counters in this order, so none is missed.
-pub(super) fn data_bytes(image: &Path) -> Option<u64> {
-    Some(dirty_bytes(image)? + uncounted_bytes(image)? + data_counter(image, "bytes_used")?)
-}
-
-fn data_counter(image: &Path, counter: &str) -> Option<u64> {
     let mut uuid = [0; 16];
     File::open(image).ok()?.read_exact_at(&mut uuid, SUPERBLOCK + UUID).ok()?;
     let hex = format!("{:032x}", u128::from_be_bytes(uuid));
     let name = [0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &hex[group]).join("-");
-    let file = format!("/sys/fs/btrfs/{name}/allocation/data/{counter}");
+    let file = format!("/sys/fs/btrfs/{name}/allocation/data/bytes_reserved");
     std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 

@@ -38,10 +38,6 @@ pub struct Space {
 }
 
 impl Space {
-    pub fn used_bytes(self) -> u64 {
-        self.size_bytes.saturating_sub(self.free_bytes)
-    }
-
     pub fn is_tight(self) -> bool {
         self.free_bytes < self.reserve_bytes()
     }

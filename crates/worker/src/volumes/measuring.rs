@@ -41,14 +41,9 @@ pub fn measure(volumes: &Volumes, wanted: Vec<pb::SizedPart>) -> Vec<pb::Measure
 }
 
 /// What the folder takes of the disk.
-pub(super) fn used(folder: &Path, until: Instant) -> io::Result<u64> {
+fn used(folder: &Path, until: Instant) -> io::Result<u64> {
     let mut bytes = 0;
-    let removed = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
-    let entries = match fs::read_dir(folder) {
-        Err(error) if removed.contains(&error.kind()) => return Ok(0),
-        entries => entries?,
-    };
-    for entry in entries {
+    for entry in fs::read_dir(folder)? {
         if Instant::now() > until {
             return Err(io::ErrorKind::TimedOut.into());
         }

@@ -8,10 +8,8 @@
 //! *Guarantee.* A file system grows through the kernel while it is mounted, or while it is mounted nowhere; see
 //! [`device`]. Where neither is possible it keeps its size for now.
 
-pub mod ballast;
 mod device;
 mod file;
-pub mod headroom;
 mod mounting;
 
 use std::fs::{self, File};
@@ -61,14 +59,7 @@ pub fn open(file_systems: &Arc<dyn FileSystems>, claim: &Claim, form: Form) -> i
     }
     let subvolumes = Subvolumes::new(file_systems, claim.copy());
     if file_systems.mount(claim, form)? == Kind::Btrfs {
-        let had_data = subvolumes.data().try_exists()?;
         subvolumes.make_data()?;
-        // Otherwise a volume that exceeds its size would gain more with each move or takeover.
-        if !had_data
-            && let Err(error) = ballast::enforce(&**file_systems, claim.copy(), form.size_bytes)
-        {
-            tracing::warn!(%error, copy = %claim.copy().display(), "failed to enforce the size of a volume");
-        }
     }
     Ok(subvolumes.data())
 }
@@ -111,9 +102,7 @@ pub fn measure(copy: &Path, size_bytes: u64) -> io::Result<Option<Measure>> {
     };
     // As full as it is for its programs, and what the file system needs for itself.
     let used_bytes = own.saturating_sub(available(&statvfs(copy)?));
-    // The recorded size may be a moment behind a resize.
-    let size_bytes = (own - headroom::bytes(copy, own)).max(size_bytes.min(own));
-    Ok(Some(Measure { size_bytes, used_bytes: used_bytes.min(size_bytes), lacks }))
+    Ok(Some(Measure { size_bytes: own, used_bytes, lacks }))
 }
 
 /// What copies with a size may take of this machine's disk, those that are there included. Blocking, but short.
@@ -125,9 +114,7 @@ pub fn room(data: &DataDir) -> io::Result<u64> {
             read_folder(&volume)?.iter().filter(|path| path.extension() == Some("img".as_ref()))
         {
             // What is a hole in it counts as free already.
-            let allocated = file.metadata()?.blocks() * BLOCK;
-            // The managers subtract only the sizes, and must not give the headroom to other volumes.
-            taken += allocated.min(headroom::recorded_size(file).unwrap_or(u64::MAX));
+            taken += file.metadata()?.blocks() * BLOCK;
         }
     }
     // Rounded, so that managers need not note each little change.
@@ -162,6 +149,6 @@ pub fn image(copy: &Path) -> PathBuf {
 }
 
 #[cfg(test)]
-pub(crate) mod bench;
+pub(super) mod bench;
 #[cfg(test)]
 mod tests;

@@ -252,7 +252,7 @@ fn deletion_order(subvolumes: &Subvolumes, mut numbers: Vec<u64>) -> io::Result<
 /// Whether deleting the snapshot would leave even a full image with its reserve. If that is unknown, the writer wins.
 fn frees_enough(subvolumes: &Subvolumes, number: u64) -> io::Result<bool> {
     match subvolumes.exclusive_bytes(Shelf::Snapshots, number) {
-        Ok(bytes) => Ok(bytes >= subvolumes.space_within_size()?.reserve_bytes()),
+        Ok(bytes) => Ok(bytes >= subvolumes.space()?.reserve_bytes()),
         Err(error) => {
             tracing::warn!(%error, number, "failed to measure a snapshot");
             Ok(true)
@@ -262,11 +262,11 @@ fn frees_enough(subvolumes: &Subvolumes, number: u64) -> io::Result<bool> {
 
 /// Also with the room of all that was deleted.
 fn stays_tight(subvolumes: &Subvolumes) -> io::Result<bool> {
-    if !subvolumes.space_within_size()?.is_tight() {
+    if !subvolumes.space()?.is_tight() {
         return Ok(false);
     }
     subvolumes.reclaim()?;
-    Ok(subvolumes.space_within_size()?.is_tight())
+    Ok(subvolumes.space()?.is_tight())
 }
 
 /// Returns when an image that has snapshots is nearly full.
@@ -284,7 +284,7 @@ async fn one_is_tight(volumes: &Volumes) {
         let watched = watched.clone();
         let is_tight = |(copy, recheck_at): &(Subvolumes, Option<Instant>)| {
             recheck_at.is_none_or(|at| at <= Instant::now())
-                && copy.space_within_size().is_ok_and(|space| space.is_tight())
+                && copy.space().is_ok_and(|space| space.is_tight())
         };
         if blocking(move || watched.iter().any(is_tight)).await.unwrap_or(false) {
             return;

@@ -25,7 +25,6 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 
 use super::file_systems::{FileSystems, Space};
-use super::sized::headroom;
 
 /// What is about to be `data`, and then what was.
 const NEXT: &str = ".data.next";
@@ -119,13 +118,6 @@ impl Subvolumes {
 
     pub fn space(&self) -> io::Result<Space> {
         self.file_systems.space(&self.copy)
-    }
-
-    /// The space without the [`headroom`], which is only for replication.
-    pub fn space_within_size(&self) -> io::Result<Space> {
-        let Space { size_bytes, free_bytes } = self.space()?;
-        let extra = headroom::bytes(&self.copy, size_bytes);
-        Ok(Space { size_bytes: size_bytes - extra, free_bytes: free_bytes.saturating_sub(extra) })
     }
 
     /// An estimate of the space that deleting this subvolume would free.

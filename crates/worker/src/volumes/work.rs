@@ -176,7 +176,6 @@ pub async fn run(volumes: Arc<Volumes>, carrier: Arc<dyn Carrier>) {
         copy(&volumes, &carrier),
         keep_up(&volumes),
         snapshots::run(&volumes),
-        sized::ballast::run(&volumes),
         reverting::run(&volumes)
     );
 }

@@ -168,14 +168,14 @@ impl Holder {
             }
         }
         let (is_held, size_bytes) = (expected.hold.is_some(), expected.size_bytes);
-        let used_bytes = offered.used_bytes;
+        let whole_bytes = is_whole.then_some(offered.used_bytes);
         let make_room = move |store: &Store| {
             store.clear()?;
             // What a move has brought so far protects nobody.
             if is_whole && !is_held {
                 store.drop_rounds_but(None)?;
             }
-            store.make_room(is_whole, used_bytes, size_bytes)
+            store.make_room(whole_bytes, size_bytes)
         };
         store.run(make_room).await?;
         let (mut written, mut read) = tokio::io::duplex(FRAME_MAX);

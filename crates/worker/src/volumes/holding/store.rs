@@ -14,14 +14,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::node::durable;
-use crate::volumes::btrfs;
 use crate::volumes::claims::Claim;
 use crate::volumes::file_systems::{FileSystems, Form, Kind};
 use crate::volumes::rounds::{Name, blocking};
-use crate::volumes::sized::{ballast, headroom, image, read_folder};
+use crate::volumes::sized::{image, read_folder};
 use crate::volumes::subvolumes::{Shelf, Subvolumes};
 
-const GROWTH_STEP: u64 = 32 << 20;
 const INCOMING: &str = "incoming";
 const NOTE: &str = "held.json";
 const NOTE_VERSION: u32 = 1;
@@ -155,20 +153,9 @@ impl Store {
     }
 
     /// A whole copy must fit beside the one that it replaces, so the image grows for it until that is gone.
-    /// `used_bytes` is the usage of the home's image, which may exceed `size_bytes` because of its headroom.
-    pub fn make_room(&self, is_whole: bool, used_bytes: u64, size_bytes: u64) -> io::Result<()> {
-        // This copy may have been the home, and may become the home with a grown image.
-        ballast::remove(self.copy())?;
-        if let Err(error) = headroom::record_size(&image(self.copy()), size_bytes) {
-            tracing::debug!(%error, copy = %self.copy().display(), "failed to record a volume's size");
-        }
-        let limit = size_bytes.max(btrfs::SIZE_MIN);
-        let used_bytes = used_bytes.min(headroom::image_size_max(limit));
-        if used_bytes > limit {
-            self.mount((used_bytes + size_bytes / 4).next_multiple_of(GROWTH_STEP))?;
-        }
+    pub fn make_room(&self, whole_bytes: Option<u64>, size_bytes: u64) -> io::Result<()> {
         let space = self.subvolumes.space()?;
-        let needed = is_whole.then_some(used_bytes + size_bytes / 4);
+        let needed = whole_bytes.map(|bytes| bytes.min(size_bytes) + size_bytes / 4);
         if space.free_bytes >= needed.unwrap_or(space.size_bytes / 4) {
             return Ok(());
         }
@@ -180,7 +167,7 @@ impl Store {
         let needed = needed.or(has_aside.then_some(size_bytes / 4)).unwrap_or(0);
         match needed.saturating_sub(self.subvolumes.space()?.free_bytes) {
             0 => Ok(()),
-            lacks => self.mount((space.size_bytes + lacks).next_multiple_of(GROWTH_STEP)),
+            lacks => self.mount((space.size_bytes + lacks).next_multiple_of(32 << 20)),
         }
     }
 }

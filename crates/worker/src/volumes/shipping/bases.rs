@@ -1,8 +1,7 @@
 //! The rounds that a home keeps, and the room that they take.
 //!
 //! For each node that it sends to, the home keeps the last round that both have, as the base of the next difference.
-//! A round holds on to what the writer has replaced since, for which the image has
-//! [headroom](crate::volumes::sized::headroom). As a fallback, where less than a tenth of the image is free and half of
+//! A round holds on to what the writer has replaced since. Where less than a tenth of the volume is free and half of
 //! the room has gone since the base was made, all rounds go and the next copy is a whole one. A volume that is merely
 //! full keeps its base, which takes nothing from it.
 
@@ -23,7 +22,6 @@ use super::round::Parcel;
 use crate::volumes::file_systems::Space;
 use crate::volumes::rounds::btrfs::COMPLAINT;
 use crate::volumes::rounds::{Name, blocking, named};
-use crate::volumes::sized::ballast;
 use crate::volumes::subvolumes::{Shelf, Subvolumes};
 
 /// How often free room is looked at.
@@ -225,11 +223,6 @@ impl Shipper {
             bases.push(self.bases.get(copy.copy(), FOUND));
         }
         if !take_room(&bases, space) {
-            return Ok(());
-        }
-        // A task that exceeds the volume's size would get nothing from the base, as the ballast takes all free space.
-        let own = copy.clone();
-        if blocking(move || Ok(ballast::exists(own.copy()))).await? {
             return Ok(());
         }
         // Rounds that are deleted already may be what takes it.

@@ -14,7 +14,7 @@ use tokio::io::BufReader;
 use super::bases::Base;
 use super::{Shipment, Shipper};
 use crate::volumes::claims::Claim;
-use crate::volumes::file_systems::{FileSystems, Form, Kind, Space};
+use crate::volumes::file_systems::{Form, Kind, Space};
 use crate::volumes::rounds::messages::{self, Call, FRAME_MAX, Lines, Offer, Offered, Step};
 use crate::volumes::rounds::{AsOf, Listing, Name, Peer, Writer, blocking, next_round};
 use crate::volumes::subvolumes::Subvolumes;
@@ -86,7 +86,7 @@ struct Loaded<'a> {
     subvolumes: Subvolumes,
     listing: Listing,
     space: Space,
-    claim: Arc<Claim>,
+    _claim: Arc<Claim>,
 }
 
 impl Shipper {
@@ -157,10 +157,7 @@ impl Shipper {
         let as_of = AsOf::now();
         if purpose.round.is_none() {
             let copies: Vec<Subvolumes> = parts.iter().map(|it| it.subvolumes.clone()).collect();
-            // The task keeps writing while this round waits for its place, and while the snapshots are made.
-            self.top_up_headroom(&parts).await?;
             self.snapshot(&copies, round).await?;
-            self.top_up_headroom(&parts).await?;
         }
         for (place, (part, has)) in parts.iter().zip(&theirs).enumerate() {
             let mut parent = parents[place];
@@ -206,7 +203,6 @@ impl Shipper {
                 Some(libc::EIO) => lost(format!("writing its data to the disk: {error}")),
                 _ => error,
             })?;
-            reserve_headroom(&*file_systems, &own, form.size_bytes);
             file_systems.space(copy)
         });
         let space = space.await?;
@@ -217,20 +213,7 @@ impl Shipper {
             )));
         }
         let subvolumes = self.volumes.subvolumes(&parcel.folder);
-        Ok(Loaded { parcel, base, subvolumes, listing, space, claim })
-    }
-
-    async fn top_up_headroom(&self, parts: &[Loaded<'_>]) -> io::Result<()> {
-        for part in parts {
-            let file_systems = self.volumes.node.parts.file_systems.clone();
-            let (claim, size_bytes) = (part.claim.clone(), part.parcel.size_bytes);
-            blocking(move || {
-                reserve_headroom(&*file_systems, &claim, size_bytes);
-                Ok(())
-            })
-            .await?;
-        }
-        Ok(())
+        Ok(Loaded { parcel, base, subvolumes, listing, space, _claim: claim })
     }
 
     /// Listens meanwhile, as the other node may refuse at any point.
@@ -254,13 +237,6 @@ impl Shipper {
     }
 }
 
-/// A round goes on without headroom, and its base is then dropped when the image is nearly full.
-fn reserve_headroom(file_systems: &dyn FileSystems, claim: &Claim, size_bytes: u64) {
-    if let Err(error) = sized::headroom::reserve(file_systems, claim, size_bytes) {
-        tracing::debug!(%error, copy = %claim.copy().display(), "failed to reserve headroom");
-    }
-}
-
 /// The round that the other node has of all of them, if none was changed since.
 fn unchanged_since(parts: &[Loaded<'_>]) -> Option<u64> {
     let round = parts.first()?.parcel.confirmed()?.round;
@@ -275,7 +251,7 @@ fn offer(parts: &[Loaded<'_>], purpose: Purpose) -> Offer {
     let offered = parts.iter().map(|part| Offered {
         ticket: part.parcel.ticket,
         to: part.parcel.to.clone(),
-        used_bytes: part.space.used_bytes(),
+        used_bytes: part.space.size_bytes.saturating_sub(part.space.free_bytes),
         snapshots: part.listing.snapshots.clone(),
     });
     Offer { parts: offered.collect(), moves: purpose.moves, urgent: purpose.urgent }

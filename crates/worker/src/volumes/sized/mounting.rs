@@ -9,7 +9,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::statvfs;
 
 use super::device::Device;
-use super::{alone, available, ballast, file, image};
+use super::{alone, available, file, image};
 use crate::managers::member;
 use crate::node::data_dir::DataDir;
 use crate::volumes::claims::Claim;
@@ -146,9 +146,7 @@ impl FileSystems for ImageFiles {
         let space = statvfs(copy)?;
         let size_bytes = space.blocks().saturating_mul(space.fragment_size());
         let uncounted = btrfs::uncounted_bytes(&image(copy)).unwrap_or(0);
-        // The ballast is not data, and a second copy needs no space for it.
-        let free_bytes = available(&space).saturating_sub(uncounted) + ballast::bytes(copy);
-        Ok(Space { size_bytes, free_bytes: free_bytes.min(size_bytes) })
+        Ok(Space { size_bytes, free_bytes: available(&space).saturating_sub(uncounted) })
     }
 
     fn sync(&self, copy: &Path) -> io::Result<()> {

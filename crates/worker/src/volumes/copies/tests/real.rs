@@ -3,11 +3,9 @@
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 
 use nix::fcntl::{FallocateFlags, fallocate};
-use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 use super::*;
-use crate::volumes::sized::ballast;
 use crate::volumes::sized::bench::Bench;
 use crate::volumes::subvolumes::{History, Shelf};
 
@@ -216,10 +214,6 @@ async fn a_whole_copy_follows_a_difference_that_never_fits() {
 async fn the_writer_gets_the_room_of_the_base_and_a_whole_copy_fits_beside_the_old_one() {
     let nodes = Nodes::new();
     let Nodes { a, b, .. } = &nodes;
-    // The home's disk has no space for headroom.
-    let (disk, tmpfs, none) = (a.volumes.node.data.parts(), Some("tmpfs"), None::<&str>);
-    mount(tmpfs, &disk, tmpfs, MsFlags::empty(), Some("size=140M")).expect("mounted");
-    mount(none, &disk, none, MsFlags::MS_SHARED, none).expect("shared");
     let (table, home) = (a.open(1, 1).join("table"), a.subvolumes(1, 1));
     fill(&table, 70, 1);
     a.write(1, 1, "first");
@@ -272,75 +266,4 @@ async fn a_refill_from_a_common_snapshot_fits_at_the_first_attempt() {
     assert!((70 << 20..75 << 20).contains(&nodes.sent()), "the data is sent once");
     a.ship(&[]);
     assert!(same(&b.open(1, 2).join("table"), &table));
-}
-
-/// The workers share this thread, so they cannot react while a file is written.
-#[tokio::test]
-async fn overwriting_all_data_does_not_fail_because_of_the_base() {
-    let nodes = Nodes::new();
-    let Nodes { a, b, .. } = &nodes;
-    let (data, home, size_bytes) = (a.open(1, 1), a.subvolumes(1, 1), 256 << 20);
-    let claim = a.volumes.claims.claim(a.folder(1, 1), 1);
-    sized::keep(&*a.volumes.node.parts.file_systems, &claim, size_bytes).expect("resized");
-    fill(&data.join("table"), 150, 1);
-    let (ship, hold) = pair(1, ("a", 1), ("b", 2));
-    a.ship(&[pb::ShipPart { max_loss_ms: 3_000, size_bytes, ..ship }]);
-    b.hold(&[pb::HoldPart { size_bytes, ..hold }]);
-    a.stands(12, State::Current).await;
-    let shown = sized::measure(home.copy(), size_bytes).expect("measured").expect("mounted");
-    assert_eq!((shown.size_bytes, shown.lacks), (size_bytes, None));
-    assert!((150 << 20..230 << 20).contains(&shown.used_bytes), "{shown:?}");
-    assert_eq!(home.space_within_size().expect("measured").size_bytes, size_bytes);
-
-    fill(&data.join("appended"), 30, 3);
-    fill(&data.join("table"), 150, 2);
-    ballast::enforce(&*nodes.bench.file_systems, home.copy(), size_bytes).expect("checked");
-    assert!(!ballast::exists(home.copy()), "old blocks do not count towards the size");
-    a.write(1, 1, "overwritten");
-    b.has(1, 2, "overwritten").await;
-    a.ship(&[]);
-    assert!(sized::image(home.copy()).metadata().expect("exists").len() <= 576 << 20);
-    assert!(same(&b.open(1, 2).join("table"), &data.join("table")));
-}
-
-#[tokio::test]
-async fn volume_that_exceeds_its_size_is_full_and_stays_full_after_a_takeover() {
-    let nodes = Nodes::new();
-    let Nodes { a, b, .. } = &nodes;
-    let (data, home, size_bytes) = (a.open(1, 1), a.folder(1, 1), FORM.size_bytes);
-    let append =
-        |data: &Path| fs::write(data.join("more"), vec![3; 8 << 20]).map_err(|error| error.kind());
-    fill(&data.join("table"), 70, 1);
-    nodes.ship().await;
-    // Data that is only in the page cache counts too.
-    fs::write(data.join("excess"), vec![2; 70 << 20]).expect("written");
-    a.write(1, 1, "full");
-    let part = pb::SizedPart { copy: copy(1, 1), size_bytes, ..Default::default() };
-    a.volumes.wanted.send_modify(|work| work.sizes = vec![part]);
-    tokio::select! {
-        () = ballast::run(&a.volumes) => unreachable!("it does not end"),
-        () = until(|| ballast::exists(&home).then_some(()).ok_or("no ballast")) => {}
-    }
-    assert_eq!(append(&data), Err(io::ErrorKind::StorageFull));
-    b.has(1, 2, "full").await;
-    assert_eq!(append(&data), Err(io::ErrorKind::StorageFull), "a round gives no more space");
-    let shown = sized::measure(&home, size_bytes).expect("measured").expect("mounted");
-    assert_eq!((shown.size_bytes, shown.used_bytes), (size_bytes, size_bytes));
-
-    a.ship(&[]);
-    b.hold(&[]);
-    b.subvolumes(1, 2).reclaim().expect("reclaimed");
-    let (data, home) = (b.open(1, 2), b.folder(1, 2));
-    assert_eq!(append(&data), Err(io::ErrorKind::StorageFull));
-
-    // A crash has left an unfinished ballast.
-    let enforce = || ballast::enforce(&*nodes.bench.file_systems, &home, size_bytes);
-    fs::File::create(home.join("ballast")).expect("truncated");
-    nodes.bench.file_systems.sync(&home).expect("synced");
-    enforce().expect("checked");
-    assert_eq!(append(&data), Err(io::ErrorKind::StorageFull));
-
-    fs::remove_file(data.join("excess")).expect("removed");
-    enforce().expect("checked");
-    assert_eq!(append(&data), Ok(()));
 }
