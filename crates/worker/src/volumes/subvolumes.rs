@@ -214,7 +214,10 @@ impl Subvolumes {
             self.snapshot(Shelf::Aside, number)?;
             // In one step: a copy without `data` would be taken for a second copy.
             renameat_with(CWD, &next, CWD, &data, RenameFlags::EXCHANGE)?;
-            self.file_systems.delete(&next)?;
+            // An error would make the managers assume that the data is unchanged. The next replacement retries this.
+            if let Err(error) = self.file_systems.delete(&next) {
+                tracing::warn!(%error, path = %next.display(), "failed to delete replaced data");
+            }
         } else {
             fs::rename(&next, &data)?;
         }
