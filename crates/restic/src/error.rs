@@ -82,8 +82,8 @@ const UNREACHABLE: [&str; 9] = [
 ];
 const MISSING: [&str; 4] =
     ["does not exist", "no such file or directory", "nosuchbucket", "nosuchkey"];
-/// This proves damage, whatever else the output contains.
-pub(crate) const CORRUPT: &str = "ciphertext verification failed";
+/// These prove damage, whatever else the output contains.
+const CORRUPT: [&str; 2] = ["ciphertext verification failed", "not found in index"];
 /// These may also follow from a target that fails, so they count only if no other cause is found.
 const DAMAGED: [&str; 3] =
     ["repository contains errors", "invalid data returned", "not found in repository"];
@@ -109,7 +109,7 @@ impl Error {
         let lower = lower.split("; ").map(without_file_name).collect::<Vec<_>>().join("; ");
         let address = address.to_owned();
         let has = |words: &[&str]| words.iter().any(|words| lower.contains(words));
-        if has(&[CORRUPT]) {
+        if lower.split("; ").any(proves_damage) {
             Self::Damaged { said }
         } else if has(&["wrong password"]) {
             Self::WrongPassword { address }
@@ -144,8 +144,18 @@ impl Error {
     }
 }
 
+/// Whether the line reports corrupt data, or a pack file that a restore needs and the target does not have.
+pub(crate) fn proves_damage(line: &str) -> bool {
+    let line = line.to_lowercase();
+    let cause = line.rsplit(": ").next().unwrap_or_default();
+    let has = |words: &[&str]| words.iter().any(|words| cause.contains(words));
+    // S3 also says of an unknown access key that it does not exist.
+    let lacks_pack = line.contains("streampack: ") && has(&MISSING) && !has(&DENIED);
+    lacks_pack || CORRUPT.iter().any(|words| line.contains(words))
+}
+
 /// Removes the name of the user's file from an error line of `restore` or `check`. `restore` does not quote the path,
-/// so the part of a name that follows `: ` remains.
+/// so the part of a name that follows `: ` remains. So does the part that follows `; `, which separates the lines.
 fn without_file_name(line: &str) -> String {
     if let Some(rest) = line.strip_prefix("ignoring error for ") {
         let (path, cause) = rest.split_once(": ").unwrap_or((rest, ""));
@@ -203,7 +213,7 @@ mod tests {
 
     #[test]
     fn file_names_do_not_hide_damage() {
-        for name in ["timeout", "Forbidden.html", "wrong password", "Re: timeout"] {
+        for name in ["timeout", "Forbidden.html", "wrong password", "Re: timeout", "a; forbidden"] {
             let restore = classify(&[
                 &format!("ignoring error for /data/{name}: ciphertext verification failed"),
                 &format!("ignoring error for /data/{name}: UtimesNano: no such file or directory"),
@@ -226,6 +236,15 @@ mod tests {
         assert!(matches!(error("invalid data returned"), Error::Damaged { .. }));
         assert!(matches!(error("dial tcp: i/o timeout"), Error::Unreachable { .. }));
         assert!(matches!(error("open /out/data/forbidden: is a directory"), Error::Failed { .. }));
+    }
+
+    #[test]
+    fn pack_that_cannot_be_fetched_is_not_damage() {
+        let error =
+            |cause: &str| classify(&[&format!("ignoring error for /data/a: StreamPack: {cause}")]);
+        assert!(matches!(error("dial tcp: i/o timeout"), Error::Unreachable { .. }));
+        let unknown_key = "The AWS Access Key Id you provided does not exist in our records.";
+        assert!(matches!(error(unknown_key), Error::Denied { .. }));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
 use crate::child::{Setup, Shown};
-use crate::error::{CORRUPT, Error, is_first_retry, is_hopeless, is_noise, is_skipped_file};
+use crate::error::{Error, is_first_retry, is_hopeless, is_noise, is_skipped_file, proves_damage};
 use crate::progress::{Waiting, stalls};
 use crate::repository::Repository;
 use crate::target::Access;
@@ -260,7 +260,7 @@ impl Said {
             }
             if self.lines.len() > LINES_MAX {
                 // Each damaged file causes a second, unspecific error, which must not displace the proof of damage.
-                let keeps_first = self.lines.front().is_some_and(|first| first.contains(CORRUPT));
+                let keeps_first = self.lines.front().is_some_and(|first| proves_damage(first));
                 self.lines.remove(usize::from(keeps_first));
             }
         }
@@ -286,16 +286,23 @@ fn in_memory(content: &[u8]) -> io::Result<File> {
 mod tests {
     use super::*;
 
+    /// The lines are those of restic 0.14 for a modified and for a missing pack file.
     #[test]
     fn later_errors_do_not_displace_the_proof_of_damage() {
-        let mut said = Said::default();
-        for cause in [CORRUPT, "UtimesNano: no such file or directory"] {
-            for file in 0..LINES_MAX {
-                said.keep(&format!("ignoring error for /data/{file}: {cause}"));
+        let missing = "StreamPack: open /backups/data/7c/7cb73707: no such file or directory";
+        for damage in ["ciphertext verification failed", missing] {
+            for name in ["table", "timeout", "Re: timeout", "a; forbidden"] {
+                let mut said = Said::default();
+                for cause in [damage, "UtimesNano: no such file or directory"] {
+                    for file in 0..LINES_MAX {
+                        said.keep(&format!("ignoring error for /data/{name}{file}: {cause}"));
+                    }
+                }
+                said.keep("Fatal: There were 12 errors");
+                assert_eq!(said.lines.len(), LINES_MAX);
+                let error = Error::from_exit("/backups", Some(1), Vec::from(said.lines).join("; "));
+                assert!(matches!(error, Error::Damaged { .. }), "{error:?}");
             }
         }
-        assert_eq!(said.lines.len(), LINES_MAX);
-        let error = Error::from_exit("/backups", Some(1), Vec::from(said.lines).join("; "));
-        assert!(matches!(error, Error::Damaged { .. }), "{error:?}");
     }
 }
