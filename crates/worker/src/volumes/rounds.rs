@@ -28,6 +28,15 @@ use crate::assignments::copy_from_pb;
 pub type Reader<'a> = dyn AsyncRead + Send + Unpin + 'a;
 pub type Writer<'a> = dyn AsyncWrite + Send + Unpin + 'a;
 
+/// The `btrfs` program reported an error, on this node or on the other one.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct BtrfsError(pub String);
+
+pub fn is_btrfs_error(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|inner| inner.is::<BtrfsError>())
+}
+
 /// Turns snapshots into bytes and back. A copy is named by the folder where it is mounted.
 #[async_trait]
 pub trait Differences: Send + Sync {

@@ -17,12 +17,10 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use tokio::io::{AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use super::messages::FRAME_MAX;
-use super::{Differences, Listing, Reader, Writer, blocking};
+use super::messages::{BTRFS_ERROR_PREFIX, FRAME_MAX};
+use super::{BtrfsError, Differences, Listing, Reader, Writer, blocking};
 use crate::volumes::{btrfs, sized};
 
-/// Stands before what the program complains about, also in the other node's refusal.
-pub const COMPLAINT: &str = "btrfs: ";
 /// So much of what a program complains about is kept.
 const COMPLAINT_MAX: u64 = 16 << 10;
 
@@ -138,10 +136,10 @@ fn judge(output: Output) -> io::Result<Output> {
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let reason = said.lines().find_map(|line| line.strip_prefix("ERROR: "));
-    Err(io::Error::other(match reason.or(said.lines().next_back()) {
-        Some(reason) => format!("{COMPLAINT}{reason}"),
-        None => format!("btrfs ended with {}", output.status),
-    }))
+    Err(match reason.or(said.lines().next_back()) {
+        Some(reason) => io::Error::other(BtrfsError(format!("{BTRFS_ERROR_PREFIX}{reason}"))),
+        None => io::Error::other(format!("btrfs ended with {}", output.status)),
+    })
 }
 
 /// A line of `btrfs subvolume list`.
@@ -200,6 +198,7 @@ mod tests {
     use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
     use super::*;
+    use crate::volumes::rounds::is_btrfs_error;
     use crate::volumes::sized::bench::Bench;
 
     #[tokio::test]
@@ -215,7 +214,8 @@ mod tests {
         File::open(null).expect("for tasks it does");
 
         let refused = SendStreams.receive(&copy.data(), &mut &[7; 100][..]).await;
-        assert!(refused.is_err_and(|error| error.to_string().starts_with("btrfs: ")));
+        let error = refused.expect_err("the bytes are no stream");
+        assert!(is_btrfs_error(&error) && error.to_string().starts_with("btrfs: "), "{error}");
     }
 
     #[tokio::test]

@@ -12,13 +12,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{Name, Reader, Writer};
+use super::{BtrfsError, Name, Reader, Writer};
 
 /// How often a receiver shows that it is there, and when the sender stops believing it.
 pub const PULSE: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_secs(30);
 const LINE_MAX: u64 = 256 << 10;
 pub const FRAME_MAX: usize = 256 << 10;
+/// Begins the message of a [`BtrfsError`]. Other workers match it in refusals, so it must not change.
+pub(super) const BTRFS_ERROR_PREFIX: &str = "btrfs: ";
 
 pub type Lines<'a> = dyn AsyncBufRead + Send + Unpin + 'a;
 
@@ -107,9 +109,19 @@ pub async fn reply<T: DeserializeOwned>(from: &mut Lines<'_>) -> io::Result<T> {
         let line =
             line.ok_or_else(|| io::Error::other("the worker of the other node went away"))?;
         if line != b"\n" {
-            let shortened = |said: String| said.chars().take(500).collect::<String>();
-            return parse::<Reply<T>>(&line)?.map_err(|said| io::Error::other(shortened(said)));
+            return parse::<Reply<T>>(&line)?.map_err(|message| decode_refusal(&message));
         }
+    }
+}
+
+/// Restores the type of the error in a refusal, which has the form `on NODE: ERROR`. This has to match text: workers of
+/// 0.3.0 send only the message, and cannot parse a refusal that has any other field.
+fn decode_refusal(message: &str) -> io::Error {
+    let message: String = message.chars().take(500).collect();
+    if message.split_once(": ").is_some_and(|(_, error)| error.starts_with(BTRFS_ERROR_PREFIX)) {
+        io::Error::other(BtrfsError(message))
+    } else {
+        io::Error::other(message)
     }
 }
 
@@ -146,5 +158,25 @@ pub async fn unwrap(from: &mut Reader<'_>, to: &mut Writer<'_>) -> io::Result<()
         let frame = buffer.get_mut(..length).ok_or(io::ErrorKind::InvalidData)?;
         from.read_exact(frame).await?;
         to.write_all(frame).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volumes::rounds::is_btrfs_error;
+
+    #[tokio::test]
+    async fn refusal_of_release_0_3_keeps_its_message_and_gets_a_type() {
+        for (message, is_btrfs) in [
+            ("on w2: btrfs: writing to table failed: No space left on device", true),
+            ("on w2: a later round has begun", false),
+            ("on btrfs: a later round has begun", false),
+        ] {
+            let line = format!("{{\"Err\":\"{message}\"}}\n");
+            let error = reply::<()>(&mut line.as_bytes()).await.expect_err("it is a refusal");
+            assert_eq!(error.to_string(), message);
+            assert_eq!(is_btrfs_error(&error), is_btrfs, "{message}");
+        }
     }
 }

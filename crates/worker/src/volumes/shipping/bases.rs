@@ -20,8 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::Shipper;
 use super::round::Parcel;
 use crate::volumes::file_systems::Space;
-use crate::volumes::rounds::btrfs::COMPLAINT;
-use crate::volumes::rounds::{Name, blocking, named};
+use crate::volumes::rounds::{Name, blocking, is_btrfs_error, named};
 use crate::volumes::subvolumes::{Shelf, Subvolumes};
 
 /// How often free room is looked at.
@@ -125,7 +124,7 @@ impl Base {
 
     /// A connection that breaks says nothing against the difference.
     pub fn note_failure(&self, error: &io::Error) {
-        if error.to_string().contains(COMPLAINT) {
+        if is_btrfs_error(error) {
             let mut kept = lock(&self.kept);
             kept.failures = kept.failures.saturating_add(1);
         }
@@ -273,6 +272,7 @@ impl Shipper {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::volumes::rounds::BtrfsError;
 
     #[test]
     fn rounds_from_before_a_restart_stay_until_every_copy_has_listed_its_own() {
@@ -289,5 +289,18 @@ mod tests {
         assert_eq!(unneeded(), [6]);
         second.begin(Some(Name::Round(5)), 8, space);
         assert_eq!(unneeded(), [4, 6]);
+    }
+
+    #[test]
+    fn only_errors_of_btrfs_lead_to_a_whole_copy() {
+        let base = Bases::default().get(Path::new("copy"), 2);
+        for _ in 0..FAILURES_MAX {
+            base.note_failure(&io::Error::other("on db-btrfs: connection reset"));
+        }
+        assert!(!base.needs_whole());
+        for _ in 0..FAILURES_MAX {
+            base.note_failure(&io::Error::other(BtrfsError("no space".to_owned())));
+        }
+        assert!(base.needs_whole());
     }
 }
