@@ -2,8 +2,12 @@
 //!
 //! For each node that it sends to, the home keeps the last round that both have, as the base of the next difference.
 //! A round holds on to what the writer has replaced since. Where less than a tenth of the volume is free and half of
-//! the room has gone since the base was made, all rounds go and the next copy is a whole one. A volume that is merely
-//! full keeps its base, which takes nothing from it.
+//! the room has gone since the base was made, all rounds go and the next copy is a whole one. A nearly full volume
+//! whose free space does not shrink keeps its base.
+//!
+//! A volume with no free space at all never keeps a base, even an unchanged one. Volumes are mounted with `nodatacow`,
+//! so a task can overwrite its files in a full volume, but only while no snapshot shares their blocks. A base would also
+//! keep the space of deleted files. Neither would show as a further loss of free space.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -302,5 +306,18 @@ mod tests {
             base.note_failure(&io::Error::other(BtrfsError("no space".to_owned())));
         }
         assert!(base.needs_whole());
+    }
+
+    #[test]
+    fn nearly_full_volume_keeps_its_base_but_a_completely_full_one_does_not() {
+        let drops_base = |free_before, free_now| {
+            let space = |free_bytes| Space { size_bytes: 1000, free_bytes };
+            let base = Bases::default().get(Path::new("copy"), 2);
+            base.begin(None, 1, space(free_before));
+            take_room(&[base], space(free_now))
+        };
+        assert!(!drops_base(50, 50));
+        assert!(drops_base(50, 25));
+        assert!(drops_base(0, 0));
     }
 }
