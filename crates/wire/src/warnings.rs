@@ -64,7 +64,8 @@ pub fn of_part(volume: &Volume, part: &VolumePart, now_ms: u64) -> Vec<String> {
         )];
     }
     let waits = [remedies::failed_rollback(part), remedies::blocked_takeover(part)];
-    let all = waits.into_iter().chain([of_copies(volume, &shown, part)]).flatten();
+    let all =
+        waits.into_iter().chain([of_copies(volume, &shown, part), of_replacement(part)]).flatten();
     let all = all.chain(of_backups(&shown, part, now_ms));
     all.map(|warning| format!("volume {shown}: {warning}")).collect()
 }
@@ -133,6 +134,15 @@ fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Option<String> 
         }
         _ => None,
     }
+}
+
+/// While the home is down, no copy receives data, and draining the replacement's node would not help.
+fn of_replacement(part: &VolumePart) -> Option<String> {
+    let replacement = part.replacement.as_ref().filter(|_| !part.node_down)?;
+    let why =
+        if replacement.node_down { "that node is down" } else { given(&replacement.trouble)? };
+    let (node, remedy) = (&replacement.node, for_stalled_copy(&replacement.node));
+    Some(format!("its new second copy on {node} gets no data: {why}; {remedy}"))
 }
 
 fn of_backups(shown: &str, part: &VolumePart, now_ms: u64) -> Vec<String> {

@@ -69,3 +69,20 @@ fn warnings_about_a_part_name_a_command() {
         assert!(text.contains(command), "{text}");
     }
 }
+
+#[test]
+fn failing_replacement_is_reported_with_its_cause_and_a_command() {
+    let replaced = |trouble: &str, node_down| {
+        let (node, state, trouble) = ("w3".to_owned(), "filling".to_owned(), trouble.to_owned());
+        let copy = SecondCopy { node, state, trouble, node_down, ..Default::default() };
+        VolumePart { replacement: Some(copy), ..with_second("current", "") }
+    };
+    for (part, cause) in
+        [(replaced("no space", false), "no space"), (replaced("", true), "is down")]
+    {
+        let text = warnings(0, part);
+        assert!(text.contains(cause) && text.contains("`clusterctl node drain w3`"), "{text}");
+    }
+    assert_eq!(warnings(0, replaced("", false)), "");
+    assert_eq!(warnings(0, VolumePart { node_down: true, ..replaced("no space", false) }), "");
+}

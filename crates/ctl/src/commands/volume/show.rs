@@ -86,6 +86,14 @@ impl PartView {
         facts.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 
+    /// `worker-4, filling: no space left on device`
+    fn describe_replacement(&self) -> Option<String> {
+        let copy = self.replacement.as_ref()?;
+        let down = if copy.node_down { ", down" } else { "" };
+        let why = copy.trouble.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        Some(format!("{}{down}, {}{why}", copy.node, copy.state))
+    }
+
     /// `2 hours ago, overdue`
     fn last_backup(&self, now_ms: u64) -> String {
         let backup = &self.backup;
@@ -120,15 +128,22 @@ pub async fn list(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Erro
     if args.show.output == Format::Json {
         return printer.json(&volumes);
     }
-    // The last two would say nothing in a cluster that protects no volume.
-    let header = ["VOLUME", "NODE", "STATE", "USED", "SERVICES", "SECOND COPY", "BACKUP"];
+    // The last three columns appear only if some volume has something to show in them.
+    let header =
+        ["VOLUME", "NODE", "STATE", "USED", "SERVICES", "SECOND COPY", "BACKUP", "REPLACEMENT"];
     let is_protected = |volume: &VolumeView| {
         volume.protection.copies > 1
             || volume.protection.backup_every_ms.is_some()
             || volume.parts.iter().any(PartView::has_met_backups)
     };
-    let columns = header.len() - if volumes.iter().any(is_protected) { 0 } else { 2 };
-    let shown = |row: [String; 7]| -> Vec<String> {
+    let columns = if volumes.iter().flat_map(|it| &it.parts).any(|it| it.replacement.is_some()) {
+        header.len()
+    } else if volumes.iter().any(is_protected) {
+        header.len() - 1
+    } else {
+        header.len() - 3
+    };
+    let shown = |row: [String; 8]| -> Vec<String> {
         let cells = header.into_iter().zip(row).take(columns);
         cells
             .filter(|(title, _)| !args.no_usage || *title != "USED")
@@ -141,7 +156,8 @@ pub async fn list(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Erro
         if volume.parts.is_empty() {
             let state = if volume.options.is_empty() { "no data yet" } else { "mounted" };
             let none = || "-".to_owned();
-            let row = [volume.name, none(), state.to_owned(), none(), services, none(), none()];
+            let row =
+                [volume.name, none(), state.to_owned(), none(), services, none(), none(), none()];
             table.push(shown(row));
             continue;
         }
@@ -150,8 +166,9 @@ pub async fn list(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Erro
             let name = format!("{}/{}", volume.name, part.name);
             let used = part.used();
             let (second, backup) = (part.second(&volume.protection), part.last_backup(now_ms));
+            let replacement = part.describe_replacement().unwrap_or_else(|| "-".to_owned());
             let node = if part.lost { "-".to_owned() } else { part.node };
-            let row = [name, node, state, used, services.clone(), second, backup];
+            let row = [name, node, state, used, services.clone(), second, backup, replacement];
             table.push(shown(row));
         }
     }
@@ -241,6 +258,7 @@ fn what_protects(volume: &VolumeView, part: &PartView, zone: &Zone, now_ms: u64)
         let why = trouble.or(part.lacks_second.as_ref()).map(|why| format!(": {why}"));
         rows.push(("second copy", part.second(&volume.protection) + &why.unwrap_or_default()));
     }
+    rows.extend(part.describe_replacement().map(|text| ("replacement", text)));
     rows.extend(part.snapshots.iter().map(|it| {
         (
             "snapshot",

@@ -60,6 +60,8 @@ pub struct PartView {
     pub second_copy: Option<SecondCopyView>,
     /// Why it has none although its volume asks for one.
     pub lacks_second: Option<String>,
+    /// The copy on another node that becomes the second copy once it is current.
+    pub replacement: Option<SecondCopyView>,
     /// The oldest first.
     pub snapshots: Vec<SnapshotView>,
     pub set_aside: Vec<AsideView>,
@@ -178,6 +180,7 @@ impl PartView {
             lost: part.lost,
             second_copy: part.second.map(Into::into),
             lacks_second: given(part.lacks_second),
+            replacement: part.replacement.map(Into::into),
             snapshots: part.snapshots.into_iter().map(Into::into).collect(),
             set_aside: part.set_aside.into_iter().map(|it| AsideView::of(&shown, it)).collect(),
             backup: BackupsView {

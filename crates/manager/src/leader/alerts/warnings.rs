@@ -49,7 +49,7 @@ fn of_volume(volume: &pb::Volume, now_ms: u64) -> Option<Warning> {
         let own = warnings::of_part(volume, part, now_ms);
         if !own.is_empty() {
             nodes.push(part.node.clone());
-            nodes.extend(part.second.as_ref().map(|second| second.node.clone()));
+            nodes.extend(part.second.iter().chain(&part.replacement).map(|copy| copy.node.clone()));
         }
         texts.extend(own);
     }
@@ -89,5 +89,14 @@ mod tests {
         ] {
             assert_eq!(subject(text), expected);
         }
+    }
+
+    #[test]
+    fn warning_about_a_replacement_names_its_node_as_a_possible_cause() {
+        let copy = pb::SecondCopy { node: "w3".into(), node_down: true, ..Default::default() };
+        let part = pb::VolumePart { replacement: Some(copy), ..Default::default() };
+        let volume = pb::Volume { parts: vec![part], ..Default::default() };
+        let warning = of_volume(&volume, 0).expect("a warning");
+        assert!(warning.nodes.iter().any(|node| node == "w3"));
     }
 }

@@ -142,6 +142,21 @@ fn lists_show_how_old_copy_and_backup_are() {
     assert_eq!(view["parts"][0]["backup"]["checked"]["error"], "pack is damaged");
 }
 
+#[test]
+fn replacement_of_a_second_copy_is_shown_with_its_error() {
+    let failing =
+        SecondCopy { node: "worker-4".into(), trouble: "disk full".into(), ..second("filling") };
+    let part =
+        VolumePart { second: Some(second("current")), replacement: Some(failing), ..on_btrfs() };
+    let show = |line| run(story(two_copies(), std::slice::from_ref(&part)), &words(line)).0;
+    has(&show("volume ls").out, &["BACKUP   REPLACEMENT\n", "worker-4, filling: disk full"]);
+    has(&show("volume inspect db").out, &["replacement", "worker-4, filling: disk full"]);
+    let view: Value = serde_json::from_str(&show("volume inspect -o json db").out).unwrap();
+    assert_eq!(view["parts"][0]["replacement"]["trouble"], "disk full");
+    has(&show("cluster info").err, &["volume db/1: its new second copy on worker-4 gets no data"]);
+    assert!(!run(troubled(), &words("volume ls")).0.out.contains("REPLACEMENT"));
+}
+
 fn with_target(script: Script, error: &'static str) -> Script {
     script.answer(move |_: &GetDataSettingsRequest| {
         Ok(GetDataSettingsResponse {

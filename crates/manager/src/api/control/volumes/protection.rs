@@ -33,6 +33,7 @@ pub(super) fn shown(
         stored_as: volume.form(part).to_string(),
         converting: volume.is_to_convert(part) && part.epoch > 0,
         second: part.second.as_ref().map(|it| second(state, it, age_ms, now_ms)),
+        replacement: part.replacement.as_ref().map(|it| second(state, it, None, now_ms)),
         lacks_second: why_no_second_copy(state, volume, part).unwrap_or_default().to_owned(),
         snapshots: part.snapshots.iter().map(snapshot).collect(),
         set_aside: part.asides.iter().map(|it| aside(state, it)).collect(),
