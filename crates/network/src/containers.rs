@@ -3,9 +3,11 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
-use tokio::net::{TcpStream, UdpSocket};
+use socket2::SockRef;
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
 use crate::Subnet;
+use crate::isolation::PROBE_TTL;
 use crate::router::Door;
 
 /// The way to containers. The default knows the bridge alone.
@@ -20,8 +22,15 @@ impl Containers {
         Containers { router: Some((bridge, router)) }
     }
 
-    pub async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        self.connect_from(None, address).await
+    /// Connects to an IPv4 address for a health probe, which also reaches an [isolated](crate::isolation) container.
+    pub async fn connect_probe(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        let socket = match self.behind(address) {
+            Some(router) => router.tcp_socket().await?,
+            None => TcpSocket::new_v4()?,
+        };
+        SockRef::from(&socket).set_ttl_v4(PROBE_TTL)?;
+        socket.set_nodelay(true)?;
+        socket.connect(address).await
     }
 
     /// The container sees `visitor` at the other end, if it is behind the router.

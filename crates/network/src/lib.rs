@@ -4,6 +4,7 @@
 //! - [`names`]: the resolver of its tasks.
 //! - [`mesh`]: published ports, balanced over all nodes.
 //! - [`bridge`]: the one network of a node alone, for containers that are not in the router.
+//! - [`isolation`]: cuts a running container off from its clients.
 //!
 //! All are fed with whole snapshots or plain ids and know nothing of the cluster's objects: no specs, no state
 //! machine, no gRPC. What a worker receives from a manager enters here as [`router::Wanted`],
@@ -13,6 +14,7 @@
 pub mod bridge;
 mod containers;
 mod ipv6;
+pub mod isolation;
 mod kernel;
 pub mod mesh;
 pub mod metrics;

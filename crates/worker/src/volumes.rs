@@ -15,6 +15,7 @@ mod frames;
 mod freezing;
 mod holding;
 pub mod holds;
+pub mod isolation;
 pub mod laid;
 pub mod lease;
 pub mod measuring;

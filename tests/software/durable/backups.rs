@@ -1,6 +1,7 @@
 //! Backups to S3 and SFTP, and all ways to get them back.
 
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use cluster_lab::Place;
 use cluster_tests::Ran;
@@ -100,6 +101,38 @@ fn a_dump_in_s3_brings_postgres_back() {
     site.run("volume restore db --cancel");
     backup.assert_is_in(&site, &db);
     site.amcheck("db");
+}
+
+#[test]
+fn open_connection_gets_no_write_acknowledged_while_a_dump_is_restored() {
+    let mut s3 = s3();
+    let site = Site::up("data-isolate", 1, &["postgres"]);
+    site.back_up_to(&s3.open(site.lab()), S3::CREDENTIALS);
+    let db = site.database(Kind::Postgres, "db", 5432, "");
+    site.run_with("volume update db --yes", &DUMP);
+    let writer = site.write(&db);
+    let backup = Backup::make(&site, &writer, "dump");
+
+    // The restore command waits for the test before it reads the dump. The writer's connection is still open.
+    let command =
+        format!("touch /tmp/begun; until [ -e /tmp/go ]; do sleep 0.1; done; {}", DUMP[3]);
+    site.run_with("volume restore db --yes --detach --restore-command", &[command.as_str()]);
+    site.wait("the restore command runs", || match site.shell("db", "ls /tmp") {
+        files if files.contains("begun") => Ok(()),
+        files => Err(files),
+    });
+    let begun = Instant::now();
+    let sessions = "psql -U postgres -Atc 'SELECT count(client_addr) FROM pg_stat_activity'";
+    site.wait("the writer is disconnected", || match site.shell("db", sessions) {
+        count if count.trim() == "0" => Ok(()),
+        count => Err(count),
+    });
+    site.shell("db", "touch /tmp/go");
+
+    // The restore removes the rows from between the backup and its own start, and no later ones.
+    backup.assert_is_in(&site, &db);
+    let lost = site.missing(&writer).into_iter().filter(|row| row.sent > begun).count();
+    assert_eq!(lost, 0, "the restore erased rows that were acknowledged after its start");
 }
 
 #[test]

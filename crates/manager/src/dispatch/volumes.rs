@@ -1,6 +1,7 @@
 //! What a worker has to know of volumes: what its tasks get, and what it has to do beside them.
 
 mod backup_sets;
+mod isolation;
 mod protection;
 mod reports;
 
@@ -62,6 +63,7 @@ pub fn work(state: &State, node: NodeId) -> pb::VolumeWork {
     if state.has_had_protection() {
         protection::add(state, node, &mut work);
         backup_sets::add_partners(state, &mut work.restore);
+        work.isolate = isolation::isolated_tasks(state, node);
     }
     work
 }

@@ -156,6 +156,7 @@ async fn running_task_leaves_its_port_while_it_reads_a_dump() {
     let ticket = control.restore_volume(request.clone()).await.unwrap().into_inner().ticket;
     home.until("the withdrawal", |known| known.backends[&id].is_empty()).await;
     home.until("the order", |known| !known.volume_work.restore.is_empty()).await;
+    home.until("the isolation", |known| known.volume_work.isolate.len() == 1).await;
     let counted = control.get_service(running).await.unwrap().into_inner();
     assert_eq!(counted.service.unwrap().running, 0);
     let listed = control.list_tasks(control::ListTasksRequest::default()).await.unwrap();
@@ -166,6 +167,7 @@ async fn running_task_leaves_its_port_while_it_reads_a_dump() {
     home.send(Item::VolumeReport(dispatcher::VolumeReport { finished, ..Default::default() }))
         .await;
     home.until("the backend again", |known| known.backends[&id].len() == 1).await;
+    home.until("the end of the isolation", |known| known.volume_work.isolate.is_empty()).await;
 
     let cancel = control::CancelRestoreRequest { volume: "data".into(), part: String::new() };
     let refused = refusal(control.cancel_restore(cancel.clone()).await);
@@ -175,7 +177,8 @@ async fn running_task_leaves_its_port_while_it_reads_a_dump() {
     let cancelled = control.cancel_restore(cancel).await.unwrap().into_inner();
     assert_eq!((cancelled.parts, cancelled.warnings.len()), (vec!["data/1".to_owned()], 1));
     home.until("the end of the restore", |known| {
-        known.backends[&id].len() == 1 && known.volume_work.restore.is_empty()
+        let work = &known.volume_work;
+        known.backends[&id].len() == 1 && work.restore.is_empty() && work.isolate.is_empty()
     })
     .await;
 }

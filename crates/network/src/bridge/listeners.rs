@@ -64,6 +64,11 @@ impl Listeners {
         Ok(())
     }
 
+    /// The ports that can be reached from outside the container.
+    pub(crate) fn into_reachable(self) -> BTreeSet<u16> {
+        self.reachable
+    }
+
     /// What is wrong with sending connections to `port`; `None` when somebody takes them.
     pub fn unheard(&self, port: u16) -> Option<Unheard> {
         if self.reachable.contains(&port) {

@@ -1,7 +1,7 @@
 //! Ending connections of programs from outside, when the other end cannot any more.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Once;
 
@@ -38,6 +38,14 @@ static WARN_UNSUPPORTED: Once = Once::new();
 /// Ends the streams from the namespace of the calling thread that `are_over`. Their programs get an error, even if they
 /// only wait. A kernel that cannot do this is logged once.
 pub fn abort(family: Family, are_over: impl Fn(&Direction) -> bool) -> io::Result<()> {
+    let known = |end: SocketAddr| Some(SocketAddrV4::new(family.known(end.ip())?, end.port()));
+    abort_matching(|local, remote| {
+        known(local).zip(known(remote)).is_some_and(|(from, to)| are_over(&Direction { from, to }))
+    })
+}
+
+/// Like [`abort`], for streams of both families, which `is_over` selects by their local and remote address.
+pub fn abort_matching(is_over: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<()> {
     let (kind, protocol) = (SockType::Raw, SockProtocol::NetlinkSockDiag);
     let open = || {
         let opened = socket(AddressFamily::Netlink, kind, SockFlag::SOCK_CLOEXEC, protocol)?;
@@ -49,7 +57,7 @@ pub fn abort(family: Family, are_over: impl Fn(&Direction) -> bool) -> io::Resul
         let which = [&OPEN.to_ne_bytes()[..], &[0; ENDS.end - ENDS.start]].concat();
         send(&list, &message(FIND, REQUEST | DUMP, [number, STREAM, 0, 0], &which))?;
         each(&list, |found| {
-            if stream(family, number, found).is_some_and(|stream| are_over(&stream)) {
+            if ends(number, found).is_some_and(|(local, remote)| is_over(local, remote)) {
                 let which = [&u32::MAX.to_ne_bytes()[..], &found[ENDS]].concat();
                 let flags = REQUEST | ACKNOWLEDGE;
                 send(&destroy, &message(DESTROY, flags, [number, STREAM, 0, 0], &which))?;
@@ -98,26 +106,26 @@ fn body(message: &[u8]) -> &[u8] {
 
 const HEADER: usize = 16;
 
-/// Where a found socket is connected, if it is by this family.
-fn stream(family: Family, number: u8, found: &[u8]) -> Option<Direction> {
+/// The local and the remote address of a found socket.
+fn ends(number: u8, found: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
     let port = |at: usize| Some(u16::from_be_bytes(*found.get(at..)?.first_chunk()?));
     let address = |at: usize| {
         let ip: IpAddr = match number {
             2 => Ipv4Addr::from(*found.get(at..)?.first_chunk::<4>()?).into(),
             _ => Ipv6Addr::from(*found.get(at..)?.first_chunk::<16>()?).to_canonical(),
         };
-        family.known(ip)
+        Some(ip)
     };
-    Some(Direction {
-        from: SocketAddrV4::new(address(SOURCE)?, port(SOURCE_PORT)?),
-        to: SocketAddrV4::new(address(DESTINATION)?, port(DESTINATION_PORT)?),
-    })
+    Some((
+        SocketAddr::new(address(SOURCE)?, port(SOURCE_PORT)?),
+        SocketAddr::new(address(DESTINATION)?, port(DESTINATION_PORT)?),
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::Read as _;
-    use std::net::{SocketAddr, TcpListener, TcpStream};
+    use std::net::{TcpListener, TcpStream};
 
     use super::*;
 

@@ -77,8 +77,12 @@ impl Door {
                 connected => return connected,
             }
         }
-        let socket = self.socket(Type::STREAM, None).await?;
-        TcpSocket::from_std_stream(socket.into()).connect(to).await
+        self.tcp_socket().await?.connect(to).await
+    }
+
+    /// An IPv4 socket in the router that is not connected yet.
+    pub(crate) async fn tcp_socket(&self) -> io::Result<TcpSocket> {
+        Ok(TcpSocket::from_std_stream(self.socket(Type::STREAM, None).await?.into()))
     }
 
     /// As [`Door::connect`], for datagrams.

@@ -177,6 +177,11 @@ impl DataDir {
         self.memory.join("leases")
     }
 
+    /// An empty file for each task whose network namespace may have a filter against its clients.
+    pub fn isolation_markers(&self) -> PathBuf {
+        self.memory.join("isolated")
+    }
+
     /// Where other workers come in that bring data of volumes.
     pub fn worker_socket(&self) -> PathBuf {
         self.memory.join("data.sock")

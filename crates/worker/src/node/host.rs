@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -27,6 +28,10 @@ impl Network for Bridged {
 
     async fn unheard(&self, id: &str, ports: &[u16]) -> String {
         unheard(self.0.listeners(id).await, ports)
+    }
+
+    fn namespace(&self, id: &str) -> Option<PathBuf> {
+        self.0.attachment(id).map(|attachment| attachment.netns)
     }
 
     async fn recover(

@@ -10,10 +10,10 @@ use async_trait::async_trait;
 use cluster_image::{Image, ImageStore, Progress, Reference, RegistryOptions};
 use cluster_model::spec::ContainerOptions;
 use cluster_model::understanding::Encryption;
-use cluster_network::Endpoints;
 use cluster_network::mesh::{HostPort, HostPortError};
 use cluster_network::names::{Directory, NameTried};
 use cluster_network::router::{Exits, PrivateKey};
+use cluster_network::{Containers, Endpoints};
 use cluster_pb::dispatcher::v1::Logins;
 use cluster_runtime::Runtime;
 use cluster_runtime::spec::HOST_NETNS;
@@ -121,9 +121,13 @@ pub trait Network: Send + Sync {
     async fn follow(&self, _networks: &Arc<Networks>) -> bool {
         true
     }
-    /// Connects to a container here.
-    async fn connect(&self, address: SocketAddr) -> std::io::Result<TcpStream> {
-        TcpStream::connect(address).await
+    /// Connects to a container here for a health probe.
+    async fn connect_probe(&self, address: SocketAddr) -> std::io::Result<TcpStream> {
+        Containers::default().connect_probe(address).await
+    }
+    /// The file that pins the network namespace of an attached container.
+    fn namespace(&self, _id: &str) -> Option<PathBuf> {
+        None
     }
     /// What a container here finds under a name; without a port only the way counts.
     async fn try_name(

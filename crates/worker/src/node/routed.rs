@@ -282,8 +282,15 @@ impl Network for Routed {
         }
     }
 
-    async fn connect(&self, address: SocketAddr) -> std::io::Result<TcpStream> {
-        self.0.containers.connect(address).await
+    async fn connect_probe(&self, address: SocketAddr) -> std::io::Result<TcpStream> {
+        self.0.containers.connect_probe(address).await
+    }
+
+    fn namespace(&self, id: &str) -> Option<PathBuf> {
+        match self.0.netns(id) {
+            netns if netns.exists() => Some(netns),
+            _ => self.0.bridge.namespace(id),
+        }
     }
 
     async fn try_name(

@@ -91,7 +91,7 @@ pub async fn run(
             let address = address(*port)?;
             let what = format!("GET http://{address}{path}");
             let asking = async {
-                let stream = node.parts.network.connect(address).await;
+                let stream = node.parts.network.connect_probe(address).await;
                 get(stream.map_err(|error| error.to_string())?, address, path).await
             };
             (what, tokio::time::timeout(timeout, asking).await.map(own))
@@ -99,7 +99,7 @@ pub async fn run(
         Check::Tcp { port } => {
             let address = address(*port)?;
             let connecting = async {
-                let connected = node.parts.network.connect(address).await;
+                let connected = node.parts.network.connect_probe(address).await;
                 connected.map(|_| ()).map_err(|error| error.to_string())
             };
             let what = format!("connecting to {address}");

@@ -32,10 +32,10 @@ use cluster_wire::backups::SET_ASIDE;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::Volumes;
 use super::claims::Claim;
 use super::file_systems::Form;
 use super::work::names;
+use super::{Volumes, isolation};
 use crate::assignments::copy_from_pb;
 use crate::node::Node;
 
@@ -60,6 +60,10 @@ enum Order {
 
 /// Does what is wanted. Does not end.
 pub async fn run(volumes: Arc<Volumes>) {
+    tokio::join!(run_jobs(volumes.clone()), isolation::run(&volumes));
+}
+
+async fn run_jobs(volumes: Arc<Volumes>) {
     let mut wanted = volumes.wanted.subscribe();
     wanted.mark_changed();
     let (routine, urgent) = (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(URGENT_MAX)));

@@ -20,6 +20,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::claims::Claims;
 use super::copies::Findings;
 use super::holds::Holds;
+use super::isolation::Isolation;
 use super::lease::Leases;
 use super::snapshots::{self, Snapshots};
 use super::subvolumes::Subvolumes;
@@ -55,16 +56,19 @@ pub struct Volumes {
     pub findings: Findings,
     pub leases: Leases,
     pub(super) snapshots: Snapshots,
+    pub(super) isolation: Isolation,
     /// Held while containers are frozen. A shim tracks one freeze, but second copies and backups share a task.
     pub(super) freezing: tokio::sync::Mutex<()>,
 }
 
 impl Volumes {
     pub fn new(node: Arc<Node>) -> Self {
+        let (wanted, orders) = watch::channel(pb::VolumeWork::default());
         Self {
             leases: Leases::load(node.data.leases()),
             node,
-            wanted: watch::Sender::new(pb::VolumeWork::default()),
+            wanted,
+            isolation: Isolation::new(orders),
             done: Mutex::default(),
             news: Notify::new(),
             holds: Holds::default(),

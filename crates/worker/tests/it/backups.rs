@@ -1,5 +1,6 @@
 //! Backups and restores with the real restic, real file systems, and dumps in real containers.
 
+mod isolation;
 mod sets;
 
 use std::fs;

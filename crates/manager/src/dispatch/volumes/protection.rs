@@ -14,7 +14,7 @@ use cluster_model::{Changes, NodeId, State};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_planner::data::backups::serving_task;
 
-use super::{backup_sets, copy, images_of};
+use super::{backup_sets, copy, images_of, isolation};
 
 /// A part with its names.
 #[derive(Clone, Copy)]
@@ -213,6 +213,9 @@ pub fn wake_protected(old: &State, new: &State, changes: &Changes) -> impl Itera
     };
     let has_other_credentials = credentials(old) != credentials(new);
     let mut nodes = BTreeSet::new();
+    for state in [old, new] {
+        nodes.extend(isolation::nodes_with_changed_peers(state, changes));
+    }
     let changed = changes.tasks.iter().filter_map(|change| new.task(change.task));
     for (.., part) in changed.flat_map(|task| new.parts_of_task(task)) {
         nodes.extend(part.restore.as_ref().and_then(|restore| restore.node));

@@ -25,7 +25,7 @@ use crate::task::ending::Ending;
 use crate::task::machine::{Container, Goal};
 use crate::task::shared_networks::{self, Owner};
 use crate::volumes::holds::HeldData;
-use crate::volumes::snapshots;
+use crate::volumes::{isolation, snapshots};
 
 /// How often the progress of a pull is reported.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
@@ -241,6 +241,9 @@ impl Supervisor {
                 Ok(Err(error)) => return self.cannot_start(&error).await,
                 Err(error) => return self.cannot_start(&error).await,
             }
+        }
+        if let Err(error) = isolation::ensure(&shared.volumes, self.id.as_str()).await {
+            return self.cannot_start(&error).await;
         }
         if let Err(error) = self.open_host_ports(false).await {
             return self.cannot_start(&error).await;

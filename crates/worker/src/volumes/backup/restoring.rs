@@ -17,7 +17,7 @@ use super::{Job, Reason, blocking, find, repository, tidying};
 use crate::volumes::claims::Claim;
 use crate::volumes::file_systems::{Form, Kind};
 use crate::volumes::subvolumes::{History, Shelf};
-use crate::volumes::{Volumes, sized};
+use crate::volumes::{Volumes, isolation, sized};
 
 const IN_PART: &str =
     "the task may have read a part of the dump: look at its data, or restore again";
@@ -90,6 +90,9 @@ impl Job {
         id: &str,
     ) -> Result<(), String> {
         let node = &self.volumes.node;
+        // This comes first, so that every acknowledged write is in the data that is set aside.
+        let isolated = isolation::ensure(&self.volumes, &from.task_id).await;
+        let _guard = isolated.map_err(|error| format!("nothing was restored: {error}"))?;
         let unkept =
             |why| format!("nothing was restored, as the present data cannot be kept: {why}");
         if item.set_aside != 0 {

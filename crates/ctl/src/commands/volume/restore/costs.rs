@@ -12,8 +12,8 @@ use crate::commands::volume::view::BackupView;
 use crate::local_time::Zone;
 use crate::text::ago;
 
-const NO_CONNECTIONS: &str = "The task gets no new connections meanwhile, except on ports with mode=host. Writes \
-                              over those ports or over open connections may be lost, so stop their clients first.";
+const NO_CONNECTIONS: &str = "Its clients are disconnected meanwhile. With --network host or a worker before 0.4.0 \
+                              they are not, and their writes may be lost, so stop them first.";
 
 /// Refuses what needs another flag, so that nobody agrees in vain.
 pub fn of(
