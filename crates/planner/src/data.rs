@@ -21,7 +21,7 @@ use crate::now::Now;
 use crate::storm::Storms;
 pub(crate) use copies::drain_waits;
 pub use copies::why_none as why_no_second_copy;
-use group::Groups;
+use group::{Group, Groups};
 pub use restores::node_for as node_for_restore;
 pub use rollback::{failed_rollback_remedy, snapshots_to_go_back, volumes_without_snapshots};
 pub use takeovers::{called_off as called_off_takeovers, parts_to_take_over, uncopied_companions};
@@ -76,6 +76,25 @@ pub fn plan(state: &State, now: Now, mint: &mut dyn FnMut() -> u64) -> Vec<DataC
     plan.changes
 }
 
+/// Returns the state after the second copies of these groups have been planned, without the bounds of a single plan.
+pub(crate) fn with_copies_planned(state: &State, groups: &[&Group], now: Now) -> State {
+    // The state is only used for a forecast, so no worker sees these tickets.
+    let mut mint = || 1;
+    let mut plan = Plan {
+        state: state.clone(),
+        now,
+        mint: &mut mint,
+        changes: Vec::new(),
+        busy: BTreeSet::new(),
+        searches_left: usize::MAX,
+    };
+    for group in groups {
+        copies::plan(&mut plan, group);
+        plan.changes.clear();
+    }
+    plan.state
+}
+
 impl Plan<'_> {
     /// Takes a change that `apply` would take.
     fn add(&mut self, change: DataChange) {
@@ -108,7 +127,7 @@ impl Plan<'_> {
     }
 }
 
-fn find<'a>(state: &'a State, at: &PartAt) -> Option<(&'a Volume, &'a Part)> {
+pub(crate) fn find<'a>(state: &'a State, at: &PartAt) -> Option<(&'a Volume, &'a Part)> {
     let volume = state.volume(&at.volume)?;
     Some((volume, volume.parts.get(&at.part).filter(|part| part.epoch == at.epoch)?))
 }

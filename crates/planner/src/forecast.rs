@@ -7,12 +7,14 @@
 //! What never lives here: a write to the cluster's state.
 
 mod compare;
+mod copies;
 mod simulate;
 
 use std::sync::Arc;
 
 use cluster_model::{Command, NodeId, Refusal, ServiceId, State};
 
+pub use copies::CopyMove;
 use simulate::Simulation;
 
 /// What would be different once everything has come to rest.
@@ -30,6 +32,8 @@ pub struct Forecast {
     pub preempted: Vec<Effect>,
     /// Slots whose task finds no node, and why. Those that find none now are not listed.
     pub pending: Vec<Effect>,
+    /// Second copies that have to leave their nodes once the tasks have moved.
+    pub second_copies: Vec<CopyMove>,
     /// The simulation reached its bound before everything came to rest.
     pub truncated: bool,
 }
@@ -69,6 +73,9 @@ pub fn forecast(
     let mut forecast = compare::compare(view, with.state());
     let anyway = compare::compare(view, without.state());
     forecast.leave_out(&anyway);
+    let moved_anyway = copies::moves(without.state(), now_ms);
+    forecast.second_copies = copies::moves(with.state(), now_ms);
+    forecast.second_copies.retain(|copy| !moved_anyway.contains(copy));
     forecast.truncated = with.truncated() || without.truncated();
     Ok(forecast)
 }

@@ -129,6 +129,56 @@ async fn what_cannot_be_done_for_a_part_is_refused_with_what_can() {
 }
 
 #[tokio::test]
+async fn replacement_of_a_second_copy_is_forecast_and_listed() {
+    let cluster = Cluster::new().await;
+    let mut control = cluster.control(0);
+    let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
+    let mut home = one.ready(&cluster.managers[0]).await;
+    control.create_volume(creation(copies(2, None))).await.unwrap();
+    let request = control::CreateServiceRequest { spec: Some(with_volume()), ..Default::default() };
+    control.create_service(request).await.unwrap();
+    home.run(1).await;
+    let mut second = two.ready(&cluster.managers[0]).await;
+    second.until("the second copy", |known| !known.volume_work.hold.is_empty()).await;
+    // A copy without data would be replaced at once.
+    home.until("the order to ship", |known| !known.volume_work.ship.is_empty()).await;
+    let (ticket, current) =
+        (home.heard.volume_work.ship[0].ticket, dispatcher::shipped_part::State::Current);
+    let shipped =
+        vec![dispatcher::ShippedPart { ticket, state: current.into(), ..Default::default() }];
+    home.send(Item::VolumeReport(dispatcher::VolumeReport { shipped, ..Default::default() })).await;
+    home.until("the current copy", |known| {
+        known.volume_work.ship.iter().flat_map(|it| &it.known).any(|it| it.state() == current)
+    })
+    .await;
+    let three = cluster.worker("worker-3").await;
+    let mut third = three.ready(&cluster.managers[0]).await;
+
+    let request = control::GetNodeRequest { node: "worker-2".into(), stale: false };
+    let node = control.get_node(request).await.unwrap().into_inner().node.unwrap();
+    let drain = control::UpdateNodeRequest {
+        id: node.id,
+        version: node.version,
+        availability: "drain".into(),
+        ..Default::default()
+    };
+    let change = Some(control::forecast_request::Change::Node(drain.clone()));
+    let forecast = control.forecast(control::ForecastRequest { change, then: Vec::new() }).await;
+    let expected = control::SecondCopyMove {
+        part: "data/1".into(),
+        from_node_name: "worker-2".into(),
+        to_node_name: "worker-3".into(),
+    };
+    assert_eq!(forecast.unwrap().into_inner().second_copies, [expected]);
+
+    control.update_node(drain).await.unwrap();
+    third.until("the replacement", |known| !known.volume_work.hold.is_empty()).await;
+    let listed = control.list_volumes(control::ListVolumesRequest::default()).await.unwrap();
+    let part = listed.into_inner().volumes.remove(0).parts.remove(0);
+    assert_eq!(part.replacement.unwrap().node, "worker-3");
+}
+
+#[tokio::test]
 async fn running_task_leaves_its_port_while_it_reads_a_dump() {
     let cluster = Cluster::new().await;
     let mut control = cluster.control(0);

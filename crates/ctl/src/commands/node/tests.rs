@@ -92,6 +92,29 @@ fn a_drain_that_somebody_ended_is_told() {
 }
 
 #[test]
+fn dry_run_of_a_drain_shows_second_copies() {
+    let copy = |part: &str, to: &str| control::SecondCopyMove {
+        part: part.into(),
+        from_node_name: "worker-1".into(),
+        to_node_name: to.into(),
+    };
+    let script = || {
+        let second_copies = vec![copy("db/1", "worker-3"), copy("db/2", "")];
+        let forecast = control::ForecastResponse { second_copies, ..Default::default() };
+        Script { forecast, node_story: vec![node("active", 0, &[])], ..Default::default() }
+    };
+    let (ran, _manager) = run(script(), &["node", "drain", "--dry-run", "worker-1"]);
+    let table = "SECOND COPY   FROM       TO\n\
+                 db/1          worker-1   worker-3\n\
+                 db/2          worker-1   stays: no other node can take it now\n";
+    assert!(ran.out.ends_with(table), "{}", ran.out);
+    let (ran, _manager) = run(script(), &["node", "drain", "--dry-run", "-o", "json", "worker-1"]);
+    let view: serde_json::Value = serde_json::from_str(&ran.out).unwrap();
+    assert_eq!(view["second_copies"][0]["to"], "worker-3");
+    assert!(view["second_copies"][1]["to"].is_null());
+}
+
+#[test]
 fn a_drain_may_be_left_alone_or_only_foretold() {
     let script = || Script { node_story: vec![node("active", 2, &[])], ..Default::default() };
     let (ran, manager) =

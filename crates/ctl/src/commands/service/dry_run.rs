@@ -50,6 +50,22 @@ struct ForecastView {
     steps: Vec<StepView>,
     routes: Vec<RoutingChange>,
     volumes: Vec<VolumeChange>,
+    second_copies: Vec<CopyMoveView>,
+}
+
+#[derive(Serialize)]
+struct CopyMoveView {
+    part: String,
+    from: String,
+    /// Null if the copy stays, because no other node can take it now.
+    to: Option<String>,
+}
+
+impl From<control::SecondCopyMove> for CopyMoveView {
+    fn from(copy: control::SecondCopyMove) -> Self {
+        let to = Some(copy.to_node_name).filter(|name| !name.is_empty());
+        Self { part: copy.part, from: copy.from_node_name, to }
+    }
 }
 
 #[derive(Serialize)]
@@ -93,6 +109,7 @@ impl From<control::ForecastResponse> for ForecastView {
             steps: answer.steps.into_iter().chain(answer.pending).map(StepView::from).collect(),
             routes: Vec::new(),
             volumes: Vec::new(),
+            second_copies: answer.second_copies.into_iter().map(CopyMoveView::from).collect(),
         }
     }
 }
@@ -107,6 +124,7 @@ impl ForecastView {
         self.pending += more.pending;
         self.truncated |= more.truncated;
         self.steps.extend(more.steps);
+        self.second_copies.extend(more.second_copies);
     }
 }
 
@@ -192,6 +210,14 @@ pub async fn show_all(
         let mut table = Table::new(["VOLUME", "FIELD", "FROM", "TO"]);
         for VolumeChange { volume, field, from, to } in view.volumes {
             table.row([volume, field.to_owned(), shown(from), shown(to)]);
+        }
+        printer.raw(format!("\n{table}").as_bytes())?;
+    }
+    if !view.second_copies.is_empty() {
+        let mut table = Table::new(["SECOND COPY", "FROM", "TO"]);
+        for CopyMoveView { part, from, to } in view.second_copies {
+            let to = to.unwrap_or_else(|| "stays: no other node can take it now".to_owned());
+            table.row([part, from, to]);
         }
         printer.raw(format!("\n{table}").as_bytes())?;
     }

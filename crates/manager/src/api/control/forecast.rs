@@ -112,8 +112,15 @@ fn encode(state: &State, forecast: &Forecast) -> pb::ForecastResponse {
     let steps: Vec<pb::Step> =
         steps.map(|(action, effect)| step(state, action, effect)).take(STEPS_MAX).collect();
     let pending = forecast.pending.iter().map(|effect| step(state, "pending", effect));
+    let second_copies = forecast.second_copies.iter().map(|copy| pb::SecondCopyMove {
+        part: copy.part.to_string(),
+        from_node_name: node_name(state, Some(copy.from)),
+        to_node_name: node_name(state, copy.to),
+    });
+    let longest = all.max(forecast.pending.len()).max(forecast.second_copies.len());
     pb::ForecastResponse {
-        truncated: forecast.truncated || all > STEPS_MAX || forecast.pending.len() > STEPS_MAX,
+        truncated: forecast.truncated || longest > STEPS_MAX,
+        second_copies: second_copies.take(STEPS_MAX).collect(),
         steps,
         pending: pending.take(STEPS_MAX).collect(),
         started: count(&forecast.started),
@@ -126,16 +133,17 @@ fn encode(state: &State, forecast: &Forecast) -> pb::ForecastResponse {
     }
 }
 
+fn node_name(state: &State, id: Option<NodeId>) -> String {
+    id.and_then(|id| state.node(id)).map(|node| node.name.clone()).unwrap_or_default()
+}
+
 fn step(state: &State, action: &str, effect: &Effect) -> pb::Step {
-    let name = |id: Option<NodeId>| {
-        id.and_then(|id| state.node(id)).map(|node| node.name.clone()).unwrap_or_default()
-    };
     pb::Step {
         action: action.to_owned(),
         service_name: effect.name.clone(),
         slot: effect.slot,
-        node_name: name(effect.to),
-        from_node_name: name(effect.from),
+        node_name: node_name(state, effect.to),
+        from_node_name: node_name(state, effect.from),
         reason: effect.why.to_string(),
         interrupts: effect.interrupts,
     }

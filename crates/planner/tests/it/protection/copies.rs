@@ -1,12 +1,13 @@
 //! Where second copies go, and when they take over.
 
-use cluster_model::Availability;
 use cluster_model::event::Happened;
 use cluster_model::spec::Disconnect;
 use cluster_model::volume::change::Earlier;
 use cluster_model::volume::copies::{Cause, LEASE_OVER_MS};
 use cluster_model::volume::protection::Form;
 use cluster_model::volume::restoring::{ASIDE_MS, Snapshot};
+use cluster_model::{Availability, NodeSpec};
+use cluster_planner::forecast::{CopyMove, forecast};
 
 use super::*;
 
@@ -406,6 +407,29 @@ fn a_late_replacement_is_promoted_only_when_the_old_node_has_been_down_for_long(
     world.cut_off(old);
     world.protect(60);
     assert_eq!(world.second("data").node, old, "it may only be rebooting");
+}
+
+fn forecast_drain(world: &World, id: NodeId) -> Vec<CopyMove> {
+    let node = world.state.node(id).expect("the node exists");
+    let spec = NodeSpec { availability: Availability::Drain, ..node.spec.clone() };
+    let drain = Command::UpdateNode { id, version: node.version, spec, at_ms: world.now_ms };
+    forecast(&world.state, &[drain], world.now_ms, 7).expect("accepted").second_copies
+}
+
+#[test]
+fn dry_run_of_a_drain_lists_the_second_copies_that_move_or_stay() {
+    let mut world = copied_world(3, &["data"]);
+    let from = world.second("data").node;
+    let moves = forecast_drain(&world, from);
+    world.availability(from, Availability::Drain);
+    world.protect(1);
+    let to = Some(world.part("data").replacement.as_ref().expect("placed").node);
+    assert_eq!(moves, [CopyMove { part: world.at("data"), from, to }]);
+    assert!(forecast_drain(&world, from).is_empty(), "the copy moves without the command too");
+
+    let world = copied_world(2, &["data"]);
+    let from = world.second("data").node;
+    assert_eq!(forecast_drain(&world, from), [CopyMove { part: world.at("data"), from, to: None }]);
 }
 
 #[test]
