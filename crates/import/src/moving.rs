@@ -13,6 +13,7 @@ pub mod instances;
 pub mod mirror;
 pub mod order;
 pub mod progress;
+pub mod protection;
 pub mod specs;
 #[cfg(test)]
 mod tests;

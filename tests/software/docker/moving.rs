@@ -338,6 +338,29 @@ fn a_project_returns_by_itself_from_a_move_that_fails_and_later_with_its_changed
 }
 
 #[test]
+fn going_back_saves_a_file_that_was_added_after_its_check() {
+    let cluster = Cluster::bare("move-late-edit", 1, 1, |options| options.disk = Some(DISK));
+    let docker = &Dockerd::start(&cluster, "worker-1");
+    docker.load(&install::web_archive());
+    let folder = cluster.lab().folder().join("wiki");
+    let (file, data) = (folder.join("docker-compose.yml"), folder.join("data"));
+    fs::create_dir_all(&data).expect("its folders");
+    // The folder is larger than a deploy sends along.
+    fs::write(data.join("large"), vec![7; 3 << 20]).expect("its data");
+    fs::write(&file, WIKI).expect("its file");
+    docker.compose(&["--file", &file.display().to_string(), "up", "--detach"]);
+    import(docker, 0, &["wiki", "--go"]);
+
+    // A run that continues the copy does not repeat the check.
+    let back = ["wiki", "--back"];
+    kill_at(&cluster, docker, &back, "is copied to", || {});
+    fs::write(data.join("notes.txt"), "written after the check").expect("a file");
+    let said = import(docker, 0, &back);
+    assert!(said.contains("data/.clusterctl-saved-1"), "{said}");
+    assert!(data.join(".clusterctl-saved-1/notes.txt").exists());
+}
+
+#[test]
 fn failed_move_returns_to_docker_and_keeps_a_file_that_was_added_during_the_last_copy() {
     let cluster = Cluster::bare("move-edited", 1, 1, |options| options.disk = Some(DISK));
     let docker = &Dockerd::start(&cluster, "worker-1");

@@ -43,7 +43,7 @@ fn changed_since(root: &Path, since_ms: u64, limit: usize) -> Result<Vec<PathBuf
 }
 
 /// The inode's change time. Unlike the modification time, it also advances with `mv`, `cp -p` and `tar -x`.
-fn change_time_ms(metadata: &Metadata) -> u64 {
+pub(super) fn change_time_ms(metadata: &Metadata) -> u64 {
     u64::try_from(metadata.ctime() * 1000 + metadata.ctime_nsec() / 1_000_000).unwrap_or(0)
 }
 

@@ -3,7 +3,8 @@
 //! A file with the same size and time is taken for unchanged, as by the `rsync` that brought it in. Of the others, only
 //! the blocks that differ are written. A file gets its time only when its content is on disk, so a run can be
 //! repeated after a kill or a loss of power.
-//! *Assumes* that nobody else writes either folder. Links are never followed; sockets and devices are not copied.
+//! *Assumes* that nobody else writes the source, or a file of the target while it is being copied. [`Protection`] keeps
+//! the target's other changes. Links are never followed; sockets and devices are not copied.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsString;
@@ -19,6 +20,7 @@ use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags}
 use rustix::io::Errno;
 
 use super::progress::failed;
+use super::protection::{Protection, is_saved_folder, save};
 
 const BLOCK: usize = 64 << 10;
 /// So many files share one sync.
@@ -34,11 +36,14 @@ pub struct Written {
     pub files: u64,
     pub bytes: u64,
     pub removed: u64,
+    /// The folders of the target that hold saved files, including those of earlier runs.
+    pub saved_folders: BTreeSet<PathBuf>,
 }
 
 #[derive(Default)]
 struct Mirror {
     written: Written,
+    protection: Protection,
     /// The first name of each file that has several, by its device and number in the source.
     links: HashMap<(u64, u64), PathBuf>,
     /// Files of the target with several names that stand for a file of the source already.
@@ -56,8 +61,8 @@ enum Work {
 }
 
 /// All is on disk when this returns.
-pub fn mirror(from: &Path, to: &Path) -> Result<Written, Error> {
-    let mut mirror = Mirror::default();
+pub fn mirror(from: &Path, to: &Path, protection: Protection) -> Result<Written, Error> {
+    let mut mirror = Mirror { protection, ..Mirror::default() };
     // A stack of our own: folders may be nested deeper than ours is.
     let mut open = vec![Work::Enter(from.to_owned(), to.to_owned())];
     while let Some(work) = open.pop() {
@@ -103,15 +108,17 @@ impl Mirror {
     fn entry(&mut self, from: &Path, to: &Path) -> io::Result<Option<BTreeSet<OsString>>> {
         let source = fs::symlink_metadata(from)?;
         let kind = source.file_type();
+        if !kind.is_dir() && self.protection.covers_excluded(to) {
+            return Ok(None);
+        }
         let mut target = match fs::symlink_metadata(to) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             found => Some(found?),
         };
         let first = self.links.get(&identity(&source)).cloned();
         if let Some(old) = &target
-            && !self.can_stay(from, &source, to, old, first.as_deref())?
+            && self.make_way(from, &source, to, old, first.as_deref())?
         {
-            remove(to)?;
             target = None;
         }
         if kind.is_dir() {
@@ -142,6 +149,34 @@ impl Mirror {
         describe(from, &source, to).map(|()| None)
     }
 
+    /// Saves the target if the copy would destroy a change in it, or removes it if it cannot be written in place.
+    /// Returns whether it is gone.
+    fn make_way(
+        &mut self,
+        from: &Path,
+        source: &Metadata,
+        to: &Path,
+        old: &Metadata,
+        first: Option<&Path>,
+    ) -> io::Result<bool> {
+        self.protection.observe(to, old);
+        let stays = self.can_stay(from, source, to, old, first)?;
+        let are_files = source.is_file() && old.is_file();
+        let is_overwritten = are_files && first.is_none() && !is_same(source, old);
+        if stays && !is_overwritten {
+            return Ok(false);
+        }
+        // A file that an interrupted run has written also counts as changed, but has the content of the source.
+        if self.protection.has_changes(to)? && !(are_files && has_same_content(from, to)?) {
+            self.written.saved_folders.insert(save(to)?);
+            return Ok(true);
+        }
+        if !stays {
+            remove(to)?;
+        }
+        Ok(!stays)
+    }
+
     /// Whether what is there can become the source by writing to it.
     fn can_stay(
         &mut self,
@@ -166,7 +201,8 @@ impl Mirror {
         let names = |folder: &Path| -> io::Result<BTreeSet<OsString>> {
             fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect()
         };
-        let wanted = names(from)?;
+        let mut wanted = names(from)?;
+        wanted.retain(|name| !is_saved_folder(name));
         if !exists {
             fs::create_dir(to)?;
         }
@@ -174,7 +210,15 @@ impl Mirror {
             let path = to.join(name);
             let kind = fs::symlink_metadata(&path)?.file_type();
             // The import left devices behind, so nobody has deleted them.
-            if !kind.is_block_device() && !kind.is_char_device() {
+            let is_device = kind.is_block_device() || kind.is_char_device();
+            if is_device || self.protection.covers_excluded(&path) {
+                continue;
+            }
+            if is_saved_folder(name) {
+                self.written.saved_folders.insert(path);
+            } else if self.protection.has_changes(&path)? {
+                self.written.saved_folders.insert(save(&path)?);
+            } else {
                 remove(&path)?;
                 self.written.removed += 1;
             }
@@ -214,6 +258,25 @@ fn identity(file: &Metadata) -> (u64, u64) {
 
 fn is_same(one: &Metadata, other: &Metadata) -> bool {
     (one.len(), one.mtime(), one.mtime_nsec()) == (other.len(), other.mtime(), other.mtime_nsec())
+}
+
+fn has_same_content(one: &Path, other: &Path) -> io::Result<bool> {
+    let (mut one, mut other) = (File::open(one)?, File::open(other)?);
+    let mut remaining = one.metadata()?.len();
+    if remaining != other.metadata()?.len() {
+        return Ok(false);
+    }
+    let (mut expected, mut found) = (vec![0; BLOCK], vec![0; BLOCK]);
+    while remaining > 0 {
+        let length = remaining.min(BLOCK as u64) as usize;
+        one.read_exact(&mut expected[..length])?;
+        other.read_exact(&mut found[..length])?;
+        if expected[..length] != found[..length] {
+            return Ok(false);
+        }
+        remaining -= length as u64;
+    }
+    Ok(true)
 }
 
 fn remove(path: &Path) -> io::Result<()> {

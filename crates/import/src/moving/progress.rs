@@ -71,10 +71,20 @@ impl Progress {
     }
 }
 
+/// The names of the files in which a move records its progress.
+const PROGRESS_FILES: [&str; 2] = [<Progress as Stored>::NAME, <Copies as Stored>::NAME];
+
+/// Returns the paths of the progress files relative to `root`, if the move's canonical `folder` lies within it.
+pub fn progress_files_within(root: &Path, folder: &Path) -> Vec<PathBuf> {
+    // The path may exist only on another machine.
+    let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
+    let Ok(relative) = folder.strip_prefix(root) else { return Vec::new() };
+    PROGRESS_FILES.iter().map(|name| relative.join(name)).collect()
+}
+
 /// Whether a move writes `path` itself. Its `folder` may lie in a project's folder that a container mounts.
 pub fn is_written_by_move(path: &Path, folder: &Path) -> bool {
-    let names = [<Progress as Stored>::NAME, <Copies as Stored>::NAME];
-    path == folder || names.iter().any(|name| path == folder.join(name))
+    path == folder || PROGRESS_FILES.iter().any(|name| path == folder.join(name))
 }
 
 /// Converts a time to milliseconds since the epoch.

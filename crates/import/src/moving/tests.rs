@@ -1,6 +1,7 @@
 //! Plans from what Docker says, and the files of a move.
 
 mod mirroring;
+mod protecting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -60,8 +60,13 @@ pub async fn bring(
 async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> Result<(), Error> {
     let name = it.name;
     let copies = progress.phase.is_ahead() && !keeps_old && !progress.folders.is_empty();
+    if copies {
+        // For a move of 0.3.0, this is the time of the progress file, which the next phase would advance.
+        progress.stopped_at_ms = Some(progress.stop_time_ms(&it.folder)?);
+    }
+    let since_ms = progress.stopped_at_ms.filter(|_| !it.args.overwrite_changes);
     errands::sweep(it).await?;
-    let changed = Box::pin(check(it, progress, keeps_old, copies)).await?;
+    let changed = Box::pin(check(it, progress, keeps_old, copies, since_ms)).await?;
     protect_changes(it, progress, changed)?;
     let folders = progress.folders_to_copy_back();
     if progress.phase.is_ahead() {
@@ -84,7 +89,7 @@ async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> R
     if copies {
         it.say("step 2 of 3: copying what was written here into Docker's folders");
         it.enter(progress, Phase::CopyingBack)?;
-        Box::pin(volumes::copy_back(it, &folders)).await?;
+        Box::pin(volumes::copy_back(it, &folders, since_ms)).await?;
     }
     if progress.phase == Phase::Stopping {
         docker::settle(it, progress).await?;
@@ -152,6 +157,7 @@ async fn check(
     progress: &Progress,
     keeps_old: bool,
     copies: bool,
+    since_ms: Option<u64>,
 ) -> Result<Vec<ChangedFolder>, Error> {
     if keeps_old && progress.phase == Phase::CopyingBack {
         return Err(Error::refused("Docker's folders are partly overwritten already")
@@ -171,11 +177,8 @@ async fn check(
     let present = Present::read(&mut it.client, false).await?;
     volumes::refuse_unfit(&present, it.name, &progress.folders)?;
     Box::pin(images::load_helper(it, &progress.folders)).await?;
-    // An interrupted copy has changed files itself, and the check was made before it began.
-    let since_ms = match it.args.overwrite_changes || progress.phase == Phase::CopyingBack {
-        true => None,
-        false => Some(progress.stop_time_ms(&it.folder)?),
-    };
+    // An interrupted copy has changed files itself. The copy saves any that were changed after the first check.
+    let since_ms = since_ms.filter(|_| progress.phase != Phase::CopyingBack);
     let folders = progress.folders_to_copy_back();
     Box::pin(errands::check_folders(it, &folders, since_ms)).await
 }

@@ -1,7 +1,7 @@
 //! Jobs that a move runs in the cluster.
 //!
 //! Their containers wait for somebody to ask for their command. So a job that nobody asks shows that its container can
-//! be made, and runs nothing; and one that is asked ends with this program.
+//! be made, and runs nothing. A command that this program runs in a job's container ends with this program.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use cluster_client::Error;
 use cluster_compose::stack::StackService;
 use cluster_import::moving::data::Folder;
-use cluster_import::moving::progress::{is_written_by_move, unix_ms};
+use cluster_import::moving::progress::{is_written_by_move, progress_files_within, unix_ms};
 use cluster_import::moving::{LABEL, helper};
 use cluster_model::spec::ATTENDED_LABEL;
 use cluster_pb::control::v1::{CreateServiceRequest, ExecStart, RemoveServiceRequest};
@@ -21,7 +21,7 @@ use cluster_pb::types::v1::service_spec::Mode;
 use tokio::io::AsyncReadExt as _;
 
 use super::checks::Plan;
-use super::helper::{CHANGED, CHANGED_MAX, MIRROR, WAIT, WORD};
+use super::helper::{CHANGED, CHANGED_MAX, MIRROR, OVERWRITE, WAIT, WORD};
 use super::moving::{Move, Wait};
 use crate::commands::exec::streams::Streams;
 use crate::commands::run::is_over;
@@ -149,7 +149,7 @@ async fn run_checks(
     since_ms: Option<u64>,
 ) -> Result<Vec<ChangedFolder>, Error> {
     let job = |folder: &Folder| {
-        let task = helper_task(it, folder, &[WORD, WAIT], false);
+        let task = helper_task(it, folder, false);
         (format!("{} cannot be written", folder.place()), task)
     };
     let jobs = folders.iter().map(job).collect();
@@ -158,9 +158,7 @@ async fn run_checks(
     let mut all = Vec::new();
     for (folder, service) in folders.iter().zip(services) {
         let place = folder.place();
-        // The worker's clock may differ from this machine's, so it gets an age rather than a time. The age is taken
-        // only now, when the container runs, because any delay shortens the period that is checked.
-        let age_ms = unix_ms(SystemTime::now()).saturating_sub(since_ms).to_string();
+        let age_ms = age_argument(since_ms);
         let args =
             [helper::PROGRAM, WORD, CHANGED, "/to", age_ms.as_str()].map(str::to_owned).into();
         let exec = ExecStart { target: service, args, ..Default::default() };
@@ -182,33 +180,64 @@ async fn run_checks(
     Ok(all)
 }
 
-/// Makes each folder equal to its volume, which is on the same node.
-pub async fn mirror(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
-    let done = Box::pin(run_copiers(it, folders)).await;
+/// The worker's clock may differ from this machine's, so it gets an age rather than a time. Call this only when the
+/// container runs, because any delay shortens the period that is checked.
+fn age_argument(since_ms: u64) -> String {
+    unix_ms(SystemTime::now()).saturating_sub(since_ms).to_string()
+}
+
+/// Makes each folder equal to its volume, which is on the same node. Files that changed after `since_ms`, a time of
+/// this machine's clock, are saved first.
+pub async fn mirror(
+    it: &mut Move<'_>,
+    folders: &[Folder],
+    since_ms: Option<u64>,
+) -> Result<(), Error> {
+    let done = Box::pin(run_copiers(it, folders, since_ms)).await;
     let swept = sweep(it).await;
     done.and(swept)
 }
 
-async fn run_copiers(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
+async fn run_copiers(
+    it: &mut Move<'_>,
+    folders: &[Folder],
+    since_ms: Option<u64>,
+) -> Result<(), Error> {
     let failure =
         |folder: &Folder| format!("volume {} was not copied to {}", folder.volume, folder.place());
-    let args = [WORD, MIRROR, "/from", "/to"];
-    let job = |folder: &Folder| (failure(folder), helper_task(it, folder, &args, true));
+    let job = |folder: &Folder| (failure(folder), helper_task(it, folder, true));
     let jobs = folders.iter().map(job).collect();
     let services = start(it, Mode::ReplicatedJob, jobs).await?;
     for (folder, service) in folders.iter().zip(services) {
-        let exec = ExecStart { target: service, own_command: true, ..Default::default() };
+        let mut args: Vec<String> =
+            [helper::PROGRAM, WORD, MIRROR, "/from", "/to"].map(str::to_owned).into();
+        args.push(since_ms.map_or_else(|| OVERWRITE.to_owned(), age_argument));
+        let excluded = progress_files_within(Path::new(&folder.path), &it.folder);
+        args.extend(excluded.iter().map(|file| file.display().to_string()));
+        let exec = ExecStart { target: service, args, ..Default::default() };
         let said = ask(it, exec).await.map_err(|error| {
             let causes = std::iter::once(error.message).chain(error.causes).collect();
             Error { message: failure(folder), causes, ..error }
         })?;
-        it.say(format!("volume {} is copied to {}: {said}", folder.volume, folder.place()));
+        let (place, mut lines) = (folder.place(), said.lines());
+        let summary = lines.next().unwrap_or_default();
+        it.say(format!("volume {} is copied to {place}: {summary}", folder.volume));
+        let saved: Vec<&str> = lines.collect();
+        for path in &saved {
+            it.say(format!(
+                "warning: files that were changed after the move are saved in {place}/{path}; take what you \
+                 need, and remove that folder"
+            ));
+        }
+        if saved.len() >= CHANGED_MAX {
+            it.say(format!("warning: {place} may have more folders with saved files"));
+        }
     }
     Ok(())
 }
 
 /// A task that runs this program with Docker's folder at `/to` and, if requested, the volume at `/from`.
-fn helper_task(it: &Move<'_>, folder: &Folder, args: &[&str], with_volume: bool) -> pb::TaskSpec {
+fn helper_task(it: &Move<'_>, folder: &Folder, with_volume: bool) -> pb::TaskSpec {
     let mount = |kind: Kind, source: &str, target: &str| pb::Mount {
         kind: kind.into(),
         source: source.to_owned(),
@@ -223,7 +252,7 @@ fn helper_task(it: &Move<'_>, folder: &Folder, args: &[&str], with_volume: bool)
     let old = mount(Kind::Bind, &folder.path, "/to");
     let container = pb::ContainerSpec {
         image: helper::name(it.name),
-        args: args.iter().copied().map(str::to_owned).collect(),
+        args: [WORD, WAIT].map(str::to_owned).into(),
         mounts: std::iter::once(old).chain(with_volume.then_some(volume)).collect(),
         ..Default::default()
     };

@@ -2,12 +2,13 @@
 
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use cluster_client::Error;
 use cluster_import::moving::changes::changed_within;
 use cluster_import::moving::mirror::mirror;
-use cluster_import::moving::progress::failed;
+use cluster_import::moving::progress::{failed, unix_ms};
+use cluster_import::moving::protection::Protection;
 use cluster_input::quote::one_line;
 
 use crate::output::Printer;
@@ -18,11 +19,15 @@ pub const WORD: &str = "__import";
 pub const WAIT: &str = "wait";
 /// `FILE`: prints its length in eight bytes, then its content.
 pub const PRINT: &str = "print";
-/// `FROM TO`
+/// `FROM TO MILLISECONDS [EXCLUDED…]`: makes `TO` equal to `FROM`, except for the excluded files, whose paths are
+/// relative. It saves files that changed within the last so many milliseconds. It prints a summary, and then a line for
+/// each folder with saved files.
 pub const MIRROR: &str = "mirror";
+/// Replaces the milliseconds of [`MIRROR`] if changed files may be overwritten.
+pub const OVERWRITE: &str = "overwrite";
 /// `FOLDER MILLISECONDS`: prints a line for each path that changed within the last so many milliseconds.
 pub const CHANGED: &str = "changed";
-/// The maximum number of paths that [`CHANGED`] prints.
+/// The maximum number of paths that [`CHANGED`] or [`MIRROR`] prints.
 pub const CHANGED_MAX: usize = 20;
 /// If the move is killed, its secrets leave this container's memory after so long.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -39,10 +44,9 @@ pub fn hidden_main() -> Option<i32> {
             Ok(())
         }
         [PRINT, file] => print(Path::new(file)).map_err(failed("printing", Path::new(file))),
-        [MIRROR, from, to] => mirror(Path::new(from), Path::new(to)).and_then(|done| {
-            let (size, files, removed) = (bytes(done.bytes), done.files, done.removed);
-            printer.data(&format!("{size} written in {files} files, {removed} removed"))
-        }),
+        [MIRROR, from, to, age_ms, excluded @ ..] => {
+            copy_back(Path::new(from), Path::new(to), age_ms, excluded, &mut printer)
+        }
         [CHANGED, folder, age_ms] => print_changed(Path::new(folder), age_ms, &mut printer),
         _ => Err(Error::usage("only `clusterctl import docker` runs this")),
     };
@@ -53,6 +57,27 @@ pub fn hidden_main() -> Option<i32> {
         },
         |()| 0,
     ))
+}
+
+fn copy_back(
+    from: &Path,
+    to: &Path,
+    age_ms: &str,
+    excluded: &[&str],
+    printer: &mut Printer,
+) -> Result<(), Error> {
+    let age_ms = (age_ms != OVERWRITE).then(|| age_ms.parse::<u64>()).transpose();
+    let age_ms = age_ms.map_err(|error| Error::caused(&error))?;
+    let since_ms = age_ms.map(|age_ms| unix_ms(SystemTime::now()).saturating_sub(age_ms));
+    let excluded = excluded.iter().map(|file| to.join(file)).collect();
+    let done = mirror(from, to, Protection::new(since_ms, excluded))?;
+    let (size, files, removed) = (bytes(done.bytes), done.files, done.removed);
+    printer.data(&format!("{size} written in {files} files, {removed} removed"))?;
+    for folder in done.saved_folders.iter().take(CHANGED_MAX) {
+        let relative = folder.strip_prefix(to).unwrap_or(folder);
+        printer.data(&one_line(&relative.display().to_string()))?;
+    }
+    Ok(())
 }
 
 fn print_changed(folder: &Path, age_ms: &str, printer: &mut Printer) -> Result<(), Error> {

@@ -222,8 +222,12 @@ pub async fn tell_of_others(it: &mut Move<'_>, progress: &Progress) -> Result<()
     Ok(())
 }
 
-/// No task has the volumes any more.
-pub async fn copy_back(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Error> {
+/// No task has the volumes any more. Files that changed in Docker's folders after `since_ms` are saved.
+pub async fn copy_back(
+    it: &mut Move<'_>,
+    folders: &[Folder],
+    since_ms: Option<u64>,
+) -> Result<(), Error> {
     let volumes = list(it).await?;
     for folder in folders {
         let (_, part) = part(&volumes, folder)?;
@@ -236,7 +240,7 @@ pub async fn copy_back(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Erro
     }
     await_all(it, folders, |folder, part| part.node == folder.node && part.moves_to.is_empty())
         .await?;
-    Box::pin(errands::mirror(it, folders)).await
+    Box::pin(errands::mirror(it, folders, since_ms)).await
 }
 
 /// The volumes stay. If Docker `has_all` of their data, the next move may replace them.

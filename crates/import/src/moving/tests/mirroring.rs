@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, lch
 use std::path::{Path, PathBuf};
 
 use crate::moving::mirror::{Written, mirror};
+use crate::moving::protection::Protection;
 
 /// All that counts of each file.
 fn picture(root: &Path) -> BTreeMap<PathBuf, String> {
@@ -42,9 +43,9 @@ fn changes_of_every_kind_are_copied_and_nothing_else_is_touched() {
     fs::hard_link(from.join("twin"), from.join("parts")).unwrap();
     symlink(&outside, from.join("link-becomes-folder")).unwrap();
     symlink("one", from.join("link")).unwrap();
-    mirror(&from, &to).unwrap();
+    mirror(&from, &to, Protection::default()).unwrap();
     assert_eq!(picture(&to), picture(&from));
-    assert_eq!(mirror(&from, &to).unwrap(), Written::default());
+    assert_eq!(mirror(&from, &to, Protection::default()).unwrap(), Written::default());
 
     let table = File::options().write(true).open(from.join("table")).unwrap();
     table.write_all_at(&[0; 10], 70_000).unwrap();
@@ -69,7 +70,7 @@ fn changes_of_every_kind_are_copied_and_nothing_else_is_touched() {
     fs::set_permissions(from.join("twin"), Permissions::from_mode(0o4750)).unwrap();
     fs::set_permissions(&from, Permissions::from_mode(0o700)).unwrap();
 
-    let written = mirror(&from, &to).unwrap();
+    let written = mirror(&from, &to, Protection::default()).unwrap();
     assert_eq!(picture(&to), picture(&from));
     // One block of the table, and four small files.
     assert_eq!((written.bytes, written.removed), ((64 << 10) + 4 * 3, 1));
@@ -77,6 +78,6 @@ fn changes_of_every_kind_are_copied_and_nothing_else_is_touched() {
 
     // As a run leaves it that is killed in the middle of a file.
     File::options().write(true).open(to.join("table")).unwrap().write_all_at(&[1], 0).unwrap();
-    mirror(&from, &to).unwrap();
+    mirror(&from, &to, Protection::default()).unwrap();
     assert_eq!(picture(&to), picture(&from));
 }
