@@ -35,7 +35,7 @@ use crate::volume::{PartCopy, PartName, VolumeSpec};
 
 pub use plan::{Change, NewTask, WRITTEN_BY_THIS_PLAN};
 pub use reply::{Refusal, Reply};
-pub use sets::{COMMANDS, OLDEST_COMMANDS};
+pub use sets::{COMMANDS, OF_0_4, OLDEST_COMMANDS};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {

@@ -108,7 +108,14 @@ pub fn as_leader(context: &Context) -> Option<pb::ListManagersResponse> {
     warnings.extend(wellbeing.backup_warnings());
     let may_fail = u32::try_from(rules::may_fail(&seats)).unwrap_or(u32::MAX);
     sort(&mut managers);
-    Some(pb::ListManagersResponse { managers, from_leader: true, warnings, may_fail })
+    let common_command_set = u32::from(context.raft.common_commands());
+    Some(pb::ListManagersResponse {
+        managers,
+        from_leader: true,
+        warnings,
+        may_fail,
+        common_command_set,
+    })
 }
 
 fn role(leads: bool, votes: bool) -> &'static str {
@@ -212,7 +219,7 @@ async fn by_trying(context: &Context) -> pb::ListManagersResponse {
              Start the others; if they are lost for good: `cluster-manager recover`"
         ));
     }
-    pb::ListManagersResponse { managers, from_leader: false, warnings, may_fail: 0 }
+    pb::ListManagersResponse { managers, from_leader: false, warnings, ..Default::default() }
 }
 
 fn leads_now(context: &Context) -> bool {

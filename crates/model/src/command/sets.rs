@@ -24,7 +24,7 @@ const OF_MONITORING: u8 = 10;
 /// The set of 0.3.0, which also brought sets 5 to 10. Later releases open one set each.
 const OF_0_3: u8 = 11;
 /// The set of 0.4.0.
-const OF_0_4: u8 = 12;
+pub const OF_0_4: u8 = 12;
 /// The newest set that this program understands.
 pub const COMMANDS: u8 = OF_0_4;
 

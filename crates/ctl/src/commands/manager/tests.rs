@@ -27,7 +27,7 @@ fn managers() -> pb::ListManagersResponse {
         ],
         from_leader: true,
         warnings: vec!["manager m2 is not heard".into()],
-        may_fail: 0,
+        ..Default::default()
     }
 }
 

@@ -5,13 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{self, Notice, Stack, StackService, Surroundings};
+use cluster_compose::stack::{self, Notice, Stack, Surroundings};
 use cluster_compose::{
     Loaded, Node, Outside, Problem, Source, SourcePlace, Unset, keep_services, load, read_env_file,
 };
+use cluster_model::command::OF_0_4;
 use cluster_model::validate;
-use cluster_pb::control::v1::ListManagersRequest;
-use cluster_pb::types::v1::{FileKind, Service};
+use cluster_pb::control::v1::{ListManagersRequest, ListManagersResponse};
+use cluster_pb::types::v1::{FileKind, Service, ServiceSpec};
 
 use super::present::Present;
 use crate::invocation::Invocation;
@@ -249,10 +250,11 @@ impl Project {
     /// Checks whether all managers accept writable secrets, if the stack has any. Otherwise private files stay configs, so
     /// that the stack can also be deployed during an upgrade.
     pub async fn check_writable_secrets(&mut self, client: &mut Client) -> Result<(), Error> {
-        if self.read()?.services.iter().any(has_writable_secret) {
-            let managers = client.list_managers(ListManagersRequest::default()).await?.managers;
-            self.allows_writable_secrets =
-                !managers.iter().any(|manager| is_before_0_4(&manager.version));
+        // A deployed secret shows that they are accepted, and must not turn into a config that users can read.
+        let is_in_use = self.services.iter().flat_map(|it| &it.spec).any(has_writable_secret);
+        if !is_in_use && self.read()?.services.iter().any(|it| has_writable_secret(&it.spec)) {
+            let listed = client.list_managers(ListManagersRequest::default()).await?;
+            self.allows_writable_secrets = !has_manager_before_0_4(&listed);
         }
         Ok(())
     }
@@ -277,16 +279,20 @@ impl Project {
     }
 }
 
-fn has_writable_secret(member: &StackService) -> bool {
-    let containers = member.spec.task.iter().flat_map(|task| &task.container);
+fn has_writable_secret(spec: &ServiceSpec) -> bool {
+    let containers = spec.task.iter().flat_map(|task| &task.container);
     let options = containers.flat_map(|container| &container.options);
     let mut files = options.flat_map(|options| &options.files);
     files.any(|using| using.writable && using.kind() == FileKind::Secret)
 }
 
-/// The version of a manager that is down may be unknown, which does not count as older.
-fn is_before_0_4(version: &str) -> bool {
-    ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release))
+/// A new leader does not know the version of a manager that is down, but it knows the command set. Older managers
+/// report only versions.
+fn has_manager_before_0_4(listed: &ListManagersResponse) -> bool {
+    let is_older =
+        |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release));
+    (1..u32::from(OF_0_4)).contains(&listed.common_command_set)
+        || listed.managers.iter().any(|manager| is_older(&manager.version))
 }
 
 /// What a deploy cannot do without.

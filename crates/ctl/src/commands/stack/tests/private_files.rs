@@ -18,17 +18,29 @@ fn private_file_is_a_secret_once_all_managers_are_upgraded() {
     fs::write(&key, "private").unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     let file = file.display().to_string();
-    for (versions, kind) in
-        [(["0.4.0", "0.10.0"], FileKind::Secret), (["0.4.0", "0.3.0"], FileKind::Config)]
-    {
+    for (versions, common_command_set, kind) in [
+        (["0.4.0", "0.10.0"], 12, FileKind::Secret),
+        // An older manager does not report the command set.
+        (["0.4.0", "0.3.0"], 0, FileKind::Config),
+        // The version of a manager that is down may be unknown.
+        (["0.4.0", ""], 11, FileKind::Config),
+        (["0.4.0", ""], 12, FileKind::Secret),
+    ] {
         let status =
             |version: &str| ManagerStatus { version: version.into(), ..Default::default() };
-        let managers =
-            ListManagersResponse { managers: versions.map(status).into(), ..Default::default() };
+        let managers = ListManagersResponse {
+            managers: versions.map(status).into(),
+            common_command_set,
+            ..Default::default()
+        };
         let script = Script { managers, ..Script::default() };
         let (ran, manager) =
             testing::run(script, &["stack", "deploy", "--detach", "-c", &file, "shop"]);
         assert_eq!(ran.code, 0, "{}", ran.err);
-        assert_eq!(manager.sent::<CreateFileRequest>()[0].kind, i32::from(kind), "{versions:?}");
+        assert_eq!(
+            manager.sent::<CreateFileRequest>()[0].kind,
+            i32::from(kind),
+            "{versions:?}, set {common_command_set}"
+        );
     }
 }
