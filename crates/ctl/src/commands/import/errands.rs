@@ -32,6 +32,8 @@ const RUN_MAX: Duration = Duration::from_secs(24 * 3600);
 const TTL_MS: u64 = 60_000;
 /// The managers make the tasks of a global job at once, if any node fits.
 const PLACED_WITHIN: Duration = Duration::from_secs(5);
+/// A job's container exits with this code if no command is run in it for a minute.
+const EXIT_CODE_UNUSED: i32 = 124;
 /// Bytes of what a job says.
 const SAID_MAX: usize = 16 << 10;
 
@@ -148,16 +150,11 @@ async fn run_checks(
     folders: &[Folder],
     since_ms: Option<u64>,
 ) -> Result<Vec<ChangedFolder>, Error> {
-    let job = |folder: &Folder| {
-        let task = helper_task(it, folder, false);
-        (format!("{} cannot be written", folder.place()), task)
-    };
-    let jobs = folders.iter().map(job).collect();
-    let services = start(it, Mode::ReplicatedJob, jobs).await?;
-    let Some(since_ms) = since_ms else { return Ok(Vec::new()) };
     let mut all = Vec::new();
-    for (folder, service) in folders.iter().zip(services) {
-        let place = folder.place();
+    for folder in folders {
+        let (place, task) = (folder.place(), helper_task(it, folder, false));
+        let service = start_alone(it, format!("{place} cannot be written"), task).await?;
+        let Some(since_ms) = since_ms else { continue };
         let age_ms = age_argument(since_ms);
         let args =
             [helper::PROGRAM, WORD, CHANGED, "/to", age_ms.as_str()].map(str::to_owned).into();
@@ -205,10 +202,9 @@ async fn run_copiers(
 ) -> Result<(), Error> {
     let failure =
         |folder: &Folder| format!("volume {} was not copied to {}", folder.volume, folder.place());
-    let job = |folder: &Folder| (failure(folder), helper_task(it, folder, true));
-    let jobs = folders.iter().map(job).collect();
-    let services = start(it, Mode::ReplicatedJob, jobs).await?;
-    for (folder, service) in folders.iter().zip(services) {
+    for folder in folders {
+        let task = helper_task(it, folder, true);
+        let service = start_alone(it, failure(folder), task).await?;
         let mut args: Vec<String> =
             [helper::PROGRAM, WORD, MIRROR, "/from", "/to"].map(str::to_owned).into();
         args.push(since_ms.map_or_else(|| OVERWRITE.to_owned(), age_argument));
@@ -263,6 +259,16 @@ fn helper_task(it: &Move<'_>, folder: &Folder, with_volume: bool) -> pb::TaskSpe
     }
 }
 
+/// Replaces the earlier jobs with one, and returns its id. A job that waited for its turn would end after a minute.
+async fn start_alone(
+    it: &mut Move<'_>,
+    failure: String,
+    task: pb::TaskSpec,
+) -> Result<String, Error> {
+    sweep(it).await?;
+    Ok(start(it, Mode::ReplicatedJob, vec![(failure, task)]).await?.remove(0))
+}
+
 /// Starts jobs, each with what to say if it fails. Returns their ids, once all their containers wait.
 async fn start(
     it: &mut Move<'_>,
@@ -307,6 +313,11 @@ fn job(it: &Move<'_>, number: usize, mode: Mode, mut task: pb::TaskSpec) -> pb::
     }
 }
 
+/// The container may have ended again while another node or job still pulled its image.
+fn has_started(task: &pb::Task) -> bool {
+    task.observed_state == "running" || task.exit_code == Some(EXIT_CODE_UNUSED)
+}
+
 async fn await_start(it: &mut Move<'_>, service: &str) -> Result<(), Error> {
     let (placed, mut wait, mut last) =
         (Wait::at_most(PLACED_WITHIN), Wait::at_most(it.patience()), String::new());
@@ -325,10 +336,10 @@ async fn await_start(it: &mut Move<'_>, service: &str) -> Result<(), Error> {
             })?;
             continue;
         }
-        if let Some(task) = tasks.iter().find(|task| is_over(task)) {
+        let waiting = tasks.iter().filter(|task| !has_started(task));
+        if let Some(task) = waiting.clone().find(|task| is_over(task)) {
             return Err(Error::refused(told(task)));
         }
-        let waiting = tasks.iter().filter(|task| task.observed_state != "running");
         let now = waiting.map(told).collect::<Vec<_>>().join("; ");
         if now.is_empty() {
             return Ok(());
