@@ -92,7 +92,9 @@ impl Cluster {
         options.workers = workers;
         adjust(&mut options);
         if slowdown() > 1 {
-            options.env.push((RAFT_SLOWDOWN_VARIABLE.to_owned(), slowdown().to_string()));
+            for variable in [crate::wait::SLOWDOWN_VARIABLE, RAFT_SLOWDOWN_VARIABLE] {
+                options.env.push((variable.to_owned(), slowdown().to_string()));
+            }
             options.ready_within *= slowdown();
             options.lease = options.lease.max(Some(DEFAULT_LEASE * slowdown()));
         }

@@ -140,8 +140,7 @@ impl Timing {
 /// otherwise hold elections all the time. Release builds ignore it, because the workers' lease must grow with the election
 /// timeout: a deposed leader renews leases until it notices that it has lost its majority.
 fn test_slowdown() -> u32 {
-    let text = std::env::var("CLUSTER_TEST_RAFT_SLOWDOWN").ok().filter(|_| cfg!(debug_assertions));
-    text.and_then(|text| text.parse().ok()).unwrap_or(1).clamp(1, 100)
+    cluster_daemon::test_slowdown_from("CLUSTER_TEST_RAFT_SLOWDOWN")
 }
 
 fn millis(duration: Duration) -> u64 {

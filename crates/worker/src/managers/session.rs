@@ -28,7 +28,7 @@ mod exchange;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::{Backoff, Scope};
+use cluster_daemon::{Backoff, Scope, test_slowdown};
 use cluster_identity::{ChannelOptions, ConnectError, Patience, TlsClient, TlsIdentity, connect};
 use cluster_model::understanding::UNDERSTANDS;
 use cluster_pb::dispatcher::v1 as pb;
@@ -163,7 +163,7 @@ impl Agent {
         let options = ChannelOptions {
             connect_timeout: patience.stretch(CONNECT_TIMEOUT).min(CONNECT_TIMEOUT_MAX),
             keep_alive_interval: PING_PERIOD,
-            keep_alive_timeout: patience.stretch(PING_TIMEOUT),
+            keep_alive_timeout: patience.stretch(PING_TIMEOUT) * test_slowdown(),
             ..Default::default()
         };
         let tls = TlsClient::manager(&self.tls);

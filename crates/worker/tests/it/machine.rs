@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster_daemon::Scope;
+use cluster_daemon::{Scope, test_slowdown};
 use cluster_identity::{DEFAULT_VALIDITY, TlsIdentity};
 use cluster_image::{Healthcheck, Image, ImageConfig, Progress, Reference};
 use cluster_network::mesh::{IdentityTls, IngressSocket, Mesh, MeshConfig};
@@ -92,7 +92,7 @@ where
             // Also when the test fails.
             let bench = machine.bench.clone();
             let outcome = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(
-                tokio::time::timeout(at_most, test(machine)),
+                tokio::time::timeout(at_most * test_slowdown(), test(machine)),
             ));
             let outcome = outcome.await;
             bench.clear().await;

@@ -217,11 +217,11 @@ impl Worker {
 }
 
 async fn until<T, E: std::fmt::Debug>(look: impl Fn() -> Result<T, E>) -> T {
-    let begun = Instant::now();
+    let deadline = Instant::now() + Duration::from_secs(90) * cluster_daemon::test_slowdown();
     loop {
         match look() {
             Ok(found) => return found,
-            Err(seen) => assert!(begun.elapsed() < Duration::from_secs(90), "still {seen:?}"),
+            Err(seen) => assert!(Instant::now() < deadline, "still {seen:?}"),
         }
         sleep(Duration::from_millis(50)).await;
     }
