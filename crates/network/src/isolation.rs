@@ -49,16 +49,24 @@ async fn listening_ports(path: &Path) -> io::Result<BTreeSet<u16>> {
     Ok(Listeners::of(path).await?.unwrap_or_default().into_reachable())
 }
 
-async fn load(path: &Path, rules: String) -> io::Result<()> {
-    match netns::inside(path, move || Ok(nft::load_blocking(&rules))).await? {
-        // Nodes without nft run tasks too, and must be able to restore their data.
-        Some(Err(nft::Error::Run { source, .. })) if source.kind() == io::ErrorKind::NotFound => {
-            tracing::warn!("nft is not installed, so clients can reach a task during its restore");
-            Ok(())
-        }
-        Some(Err(error)) => Err(io::Error::other(error)),
-        Some(Ok(())) | None => Ok(()),
+async fn load(path: &Path, text: String) -> io::Result<()> {
+    let loaded = netns::inside(path, move || Ok(nft::load_blocking(&text))).await?;
+    let Some(Err(error)) = loaded else { return Ok(()) };
+    // Nodes without working nftables run tasks too, and must be able to restore their data.
+    if is_unsupported(rules(&BTreeSet::new(), &BTreeSet::new())).await? {
+        tracing::warn!(%error, "nftables is unusable, so clients can reach a task during its restore");
+        return Ok(());
     }
+    Err(io::Error::other(error))
+}
+
+/// Whether `nft` is missing, or refuses these rules even in an empty namespace, as it does without a kernel module.
+async fn is_unsupported(text: String) -> io::Result<bool> {
+    Ok(match netns::in_scratch(move || nft::load_blocking(&text)).await? {
+        Ok(()) => false,
+        Err(nft::Error::Run { source, .. }) => source.kind() == io::ErrorKind::NotFound,
+        Err(nft::Error::Refused { .. }) => true,
+    })
 }
 
 fn removal() -> String {
@@ -108,5 +116,19 @@ fn elements(values: impl Iterator<Item = impl ToString>) -> String {
     match values.is_empty() {
         true => String::new(),
         false => format!("elements = {{ {} }}; ", values.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn filter_is_unsupported_only_if_an_empty_namespace_refuses_it() {
+        let filter = rules(&BTreeSet::new(), &BTreeSet::new());
+        assert!(!is_unsupported(filter).await.expect("a scratch namespace"));
+        // The kernel answers ENOENT for a missing table, as it does for a missing module.
+        let refused = format!("delete table {TABLE}\n");
+        assert!(is_unsupported(refused).await.expect("a scratch namespace"));
     }
 }

@@ -70,6 +70,17 @@ pub async fn within<T: Send + 'static>(
     .await
 }
 
+/// Runs `work` in a new namespace, which is deleted afterwards.
+pub async fn in_scratch<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    on_own_thread(move || {
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        Ok(work())
+    })
+    .await
+}
+
 /// Pins a namespace that lives to `path` again, after somebody removed the file.
 pub fn pin(netns: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     release(path)?;

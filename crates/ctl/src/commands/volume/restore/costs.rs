@@ -12,8 +12,9 @@ use crate::commands::volume::view::BackupView;
 use crate::local_time::Zone;
 use crate::text::ago;
 
-const NO_CONNECTIONS: &str = "Its clients are disconnected meanwhile. With --network host or a worker before 0.4.0 \
-                              they are not, and their writes may be lost, so stop them first.";
+const NO_CONNECTIONS: &str = "Its clients are disconnected meanwhile. That does not work with --network host, without \
+                              nftables, or before release 0.4.0. In those cases, stop the clients first, or their \
+                              writes may be lost.";
 
 /// Refuses what needs another flag, so that nobody agrees in vain.
 pub fn of(
