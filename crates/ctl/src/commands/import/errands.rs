@@ -297,9 +297,12 @@ fn job(it: &Move<'_>, number: usize, mode: Mode, mut task: pb::TaskSpec) -> pb::
     task.restart =
         Some(pb::RestartPolicy { condition: Condition::None.into(), ..Default::default() });
     task.health = Some(pb::Health { ignore_image: true, ..Default::default() });
+    let run_max_ms = RUN_MAX.as_secs() * 1000;
+    // The jobs of a rehearsal are checked in turn, so one that has ended must remain while an earlier one still pulls.
+    let ttl_ms = if mode == Mode::GlobalJob { run_max_ms } else { TTL_MS };
     let policy = pb::JobPolicy {
-        ttl_after_finished_ms: Some(TTL_MS),
-        max_run_duration_ms: Some(RUN_MAX.as_secs() * 1000),
+        ttl_after_finished_ms: Some(ttl_ms),
+        max_run_duration_ms: Some(run_max_ms),
         ..Default::default()
     };
     pb::ServiceSpec {
