@@ -117,7 +117,7 @@ impl Mirror {
         };
         let first = self.links.get(&identity(&source)).cloned();
         if let Some(old) = &target
-            && self.make_way(from, &source, to, old, first.as_deref())?
+            && self.prepare_target(from, &source, to, old, first.as_deref())?
         {
             target = None;
         }
@@ -151,7 +151,7 @@ impl Mirror {
 
     /// Saves the target if the copy would destroy a change in it, or removes it if it cannot be written in place.
     /// Returns whether it is gone.
-    fn make_way(
+    fn prepare_target(
         &mut self,
         from: &Path,
         source: &Metadata,

@@ -1,5 +1,5 @@
-//! Keeps the copy back from destroying what is not the cluster's to replace: files that the user changed after the move,
-//! and the move's own progress files.
+//! Protects two kinds of files from the copy of `import docker --back`: those that the user changed after the move, and
+//! the move's own progress files.
 //!
 //! Each path is checked immediately before it is overwritten or deleted, and a changed one is renamed into a folder
 //! beside it. After an interrupted copy, a half-written file cannot be told from an edited one, so it is saved too.

@@ -1,8 +1,8 @@
 //! Keeps network clients away from tasks whose data is being restored, because the restore would erase their writes.
 //!
-//! *Flow*: the managers name the tasks, and [`run`] installs and removes the filters of `cluster_network::isolation`.
-//! *Guarantees*: a named task is isolated before its container starts and before its dump is read ([`ensure`]). Its
-//! filter is removed once the managers no longer name it and the restore command has ended.
+//! *Flow*: the managers list the tasks, and [`run`] installs and removes the filters of `cluster_network::isolation`.
+//! *Guarantees*: a listed task is isolated before its container starts and before its dump is read ([`ensure`]). Its
+//! filter is removed once the managers no longer list it and the restore command has ended.
 //! *On failure* of this worker the filters stay in the kernel. A marker file for each lets the next worker find them,
 //! and that worker removes none before it has heard from a manager.
 
@@ -52,7 +52,7 @@ impl Isolation {
     }
 }
 
-/// Isolates the task now, if the managers name it.
+/// Isolates the task now, if it is in the managers' list of tasks to isolate.
 pub async fn ensure(volumes: &Volumes, task: &str) -> Result<Option<Guard>, NetworkError> {
     let is_named = volumes.wanted.borrow().isolate.iter().any(|item| item.task_id == task);
     if !is_named {
@@ -73,7 +73,7 @@ async fn ensure_named(volumes: &Volumes, task: &str) -> io::Result<Option<Guard>
     Ok(Some(Guard { _count: filter.guards.clone() }))
 }
 
-/// Makes the filters follow the managers' orders. Does not end.
+/// Makes the filters follow the managers' orders. Never returns.
 pub async fn run(volumes: &Volumes) {
     let mut orders = volumes.isolation.orders.clone();
     // The sender is part of `volumes`, so the channel is never closed.

@@ -20,8 +20,8 @@ pub const WAIT: &str = "wait";
 /// `FILE`: prints its length in eight bytes, then its content.
 pub const PRINT: &str = "print";
 /// `FROM TO MILLISECONDS [EXCLUDED…]`: makes `TO` equal to `FROM`, except for the excluded files, whose paths are
-/// relative. It saves files that changed within the last so many milliseconds. It prints a summary, and then a line for
-/// each folder with saved files.
+/// relative. It saves files that changed within the last `MILLISECONDS`. It prints a summary, and then a line for each
+/// folder with saved files.
 pub const MIRROR: &str = "mirror";
 /// Replaces the milliseconds of [`MIRROR`] if changed files may be overwritten.
 pub const OVERWRITE: &str = "overwrite";
