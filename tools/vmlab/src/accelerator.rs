@@ -27,11 +27,14 @@ pub enum Accelerator {
 }
 
 impl Accelerator {
-    pub(crate) fn qemu_args(self) -> [String; 4] {
+    pub(crate) fn qemu_args(self, memory_mb: u32) -> [String; 4] {
+        // Whenever the cache of translated code is full, qemu empties it, and the machine stalls for seconds. Debug
+        // builds fill 256 MB in 15 s.
+        let emulation = format!("tcg,thread=multi,tb-size={}", (memory_mb / 2).clamp(256, 2000));
         let (accel, cpu) = match self {
             Self::Kvm => ("kvm", "host"),
             // Addresses of 57 bits would only make page tables deeper.
-            Self::Emulation => ("tcg,thread=multi,tb-size=256", "max,la57=off"),
+            Self::Emulation => (emulation.as_str(), "max,la57=off"),
         };
         ["-accel", accel, "-cpu", cpu].map(str::to_owned)
     }
@@ -62,7 +65,7 @@ pub(crate) fn probe(base: &Base, scratch: &Path) -> Result<Accelerator> {
     let mut qemu = Command::new("qemu-system-x86_64")
         .args(["-M", "q35", "-m", "256", "-nodefaults", "-no-user-config", "-no-reboot"])
         .args(["-display", "none"])
-        .args(Accelerator::Kvm.qemu_args())
+        .args(Accelerator::Kvm.qemu_args(256))
         .arg("-kernel")
         .arg(&base.kernel)
         .arg("-initrd")

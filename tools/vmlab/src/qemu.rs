@@ -76,7 +76,7 @@ fn arguments(folder: &Folder, base: &Base, state: &State, machine: &Machine) -> 
     let path = |path: &Path| path.to_string_lossy().into_owned();
     let (disk, console, pid_file) =
         (folder.disk(&name), folder.console(&name), folder.pid_file(&name));
-    let mut args: Vec<String> = state.accelerator.qemu_args().into();
+    let mut args: Vec<String> = state.accelerator.qemu_args(state.memory_mb).into();
     let mut add = |name: &str, value: String| args.extend([name.to_owned(), value]);
     add("-name", name.clone());
     add("-M", "q35".to_owned());
