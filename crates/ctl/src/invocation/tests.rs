@@ -1,6 +1,6 @@
 //! Connections to managers, as users of the command line see them.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use cluster_identity::{Ca, Context, Role, Subject, now_unix};
@@ -43,16 +43,20 @@ fn a_manager_that_starts_is_waited_for() {
     let ca = ca("c1");
     let starting = TcpListener::bind("127.0.0.1:0").unwrap();
     let context = to(&ca, &[starting.local_addr().unwrap()]);
-    let (say, asked) = std::sync::mpsc::channel();
+    let manager = FakeManager::start(&ca, Script::default());
+    let address = manager.address;
     std::thread::spawn(move || {
-        starting.incoming().for_each(|stream| {
-            drop(stream);
-            let _ = say.send(());
-        });
+        // The first two connections are closed at once, and later ones reach the manager.
+        for client in starting.incoming().skip(2).flatten() {
+            let server = TcpStream::connect(address).unwrap();
+            let requests = (client.try_clone().unwrap(), server.try_clone().unwrap());
+            for (mut from, mut to) in [requests, (server, client)] {
+                std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+            }
+        }
     });
-    let ran = clusterctl(&context, &["--timeout", "600ms", "cluster", "info"]);
-    assert_eq!(ran.code, 3, "{}", ran.err);
-    assert!(asked.try_iter().count() > 1, "it was asked only once");
+    let ran = clusterctl(&context, &["--timeout", "60s", "cluster", "info", "--quiet"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
 }
 
 #[test]
@@ -169,13 +173,13 @@ fn a_manager_without_a_leader_passes_the_question_on() {
 #[test]
 fn a_write_of_unknown_fate_is_never_repeated() {
     let ca = ca("c1");
-    let first = FakeManager::start(&ca, failing(Code::UnknownOutcome));
-    let second = FakeManager::start(&ca, Script::default());
+    // The client dials the second manager too if the first is slow, so either may get the write.
+    let [first, second] = [(); 2].map(|()| FakeManager::start(&ca, failing(Code::UnknownOutcome)));
     let context = to(&ca, &[first.address, second.address]);
     let ran = clusterctl(&context, &["service", "create", "--detach", "web:1"]);
     assert_eq!(ran.code, 4);
     assert!(ran.err.contains("error[E0302]") && ran.err.contains("may or may not"), "{}", ran.err);
-    assert_eq!(second.script.lock().unwrap().asked, 0);
+    assert!([first, second].iter().any(|manager| manager.script.lock().unwrap().asked == 0));
 }
 
 #[test]

@@ -123,7 +123,8 @@ pub struct FakeManager {
 impl FakeManager {
     pub fn start(ca: &Ca, script: Script) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
+            // One thread answers pings while the other encodes a long response.
+            .worker_threads(2)
             .enable_all()
             .build()
             .unwrap();

@@ -340,7 +340,10 @@ pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) 
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(begun.elapsed() < HANG_TIMEOUT, "waited in vain for {what}");
+        assert!(
+            begun.elapsed() < HANG_TIMEOUT * cluster_daemon::test_slowdown(),
+            "waited in vain for {what}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
