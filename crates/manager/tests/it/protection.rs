@@ -163,13 +163,19 @@ async fn replacement_of_a_second_copy_is_forecast_and_listed() {
         ..Default::default()
     };
     let change = Some(control::forecast_request::Change::Node(drain.clone()));
-    let forecast = control.forecast(control::ForecastRequest { change, then: Vec::new() }).await;
+    let request = control::ForecastRequest { change, then: Vec::new() };
+    // The third worker may have its session before the state records it as ready.
+    let second_copies = crate::harness::eventually("a node for the replacement", async || {
+        let copies = control.forecast(request.clone()).await.unwrap().into_inner().second_copies;
+        copies.iter().all(|copy| !copy.to_node_name.is_empty()).then_some(copies)
+    })
+    .await;
     let expected = control::SecondCopyMove {
         part: "data/1".into(),
         from_node_name: "worker-2".into(),
         to_node_name: "worker-3".into(),
     };
-    assert_eq!(forecast.unwrap().into_inner().second_copies, [expected]);
+    assert_eq!(second_copies, [expected]);
 
     control.update_node(drain).await.unwrap();
     third.until("the replacement", |known| !known.volume_work.hold.is_empty()).await;
