@@ -1,8 +1,8 @@
-//! Protects two kinds of files from the copy of `import docker --back`: those that the user changed after the move, and
+//! Protects two kinds of files from the copy of `import docker --back`: files that the user changed after the move, and
 //! the move's own progress files.
 //!
 //! Each path is checked immediately before it is overwritten or deleted, and a changed one is renamed into a folder
-//! beside it. After an interrupted copy, a half-written file cannot be told from an edited one, so it is saved too.
+//! beside it. After an interrupted copy, a half-written file looks like an edited one, so it is saved too.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

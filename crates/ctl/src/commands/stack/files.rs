@@ -291,7 +291,7 @@ fn has_writable_secret(spec: &ServiceSpec) -> bool {
 fn has_manager_before_0_4(listed: &ListManagersResponse) -> bool {
     let is_older =
         |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release));
-    // A leader also reports the oldest set for a few seconds after it finds that it has never heard from a manager.
+    // A leader also reports the oldest set for a few seconds after it finds that a manager has not yet responded.
     let older_sets = u32::from(OLDEST_COMMANDS) + 1..u32::from(OF_0_4);
     older_sets.contains(&listed.common_command_set)
         || listed.managers.iter().any(|manager| is_older(&manager.version))

@@ -25,7 +25,7 @@ fn private_file_is_a_secret_once_all_managers_are_upgraded() {
         // The version of a manager that is down may be unknown.
         (["0.4.0", ""], 11, FileKind::Config),
         (["0.4.0", ""], 12, FileKind::Secret),
-        // The leader has not heard from that manager since the cluster restarted.
+        // That manager has not responded to the leader since the cluster restarted.
         (["0.4.0", ""], 1, FileKind::Secret),
     ] {
         let status =
