@@ -3,7 +3,7 @@
 //! A file with the same size and time is taken for unchanged, as by the `rsync` that brought it in. Of the others, only
 //! the blocks that differ are written. A file gets its time only when its content is on disk, so a run can be
 //! repeated after a kill or a loss of power.
-//! *Assumes* that no other process writes the source, or a file of the target while it is being copied. [`Protection`] keeps
+//! *Assumes* that no other process writes the source, or a target file while it is being copied. [`Protection`] keeps
 //! the target's other changes. Links are never followed; sockets and devices are not copied.
 
 use std::collections::{BTreeSet, HashMap};
