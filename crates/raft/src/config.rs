@@ -122,7 +122,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    fn slowed_down(self, factor: u32) -> Self {
+    pub(crate) fn slowed_down(self, factor: u32) -> Self {
         Self {
             heartbeat: self.heartbeat * factor,
             election_min: self.election_min * factor,

@@ -185,7 +185,7 @@ fn wait(start: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), Stor
 mod tests {
     use super::*;
     use crate::tests::fixture::{
-        CLUSTER, Group, HANG_TIMEOUT, connector, fingerprint, within, write,
+        CLUSTER, Group, connector, fingerprint, hang_timeout, within, write,
     };
     use crate::{RaftConfig, RaftNode};
 
@@ -226,7 +226,7 @@ mod tests {
         let config = RaftConfig::new(fresh, CLUSTER, NodeId(50), address);
         let node = RaftNode::start(config, connector()).await.unwrap();
         let leads = || node.leadership().borrow().this_node_leads_and_caught_up.then_some(());
-        within(HANG_TIMEOUT, leads).await.expect("it leads alone");
+        within(hang_timeout(), leads).await.expect("it leads alone");
         assert!(node.leadership().borrow().term > begins.term);
         let done = node.propose(write(3000)).await.unwrap();
         assert!(done.index > begins.index);

@@ -180,7 +180,7 @@ mod tests {
         async fn was_asked(&self, times: u64) {
             let mut asked = self.asked.subscribe();
             let asked = asked.wait_for(|asked| *asked >= times);
-            let waited = tokio::time::timeout(crate::tests::fixture::HANG_TIMEOUT, asked).await;
+            let waited = tokio::time::timeout(crate::tests::fixture::hang_timeout(), asked).await;
             waited.expect("it is not asked").expect("open");
         }
     }

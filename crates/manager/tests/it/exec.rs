@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::harness::{Cluster, HANG_TIMEOUT};
+use crate::harness::{Cluster, hang_timeout};
 
 type User = (mpsc::Sender<control::ExecRequest>, Streaming<control::ExecResponse>);
 
@@ -29,7 +29,7 @@ async fn begin(cluster: &Cluster, manager: usize) -> Result<User, Status> {
 }
 
 async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(HANG_TIMEOUT, what).await.expect("it did not come in time")
+    tokio::time::timeout(hang_timeout(), what).await.expect("it did not come in time")
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use cluster_daemon::test_slowdown;
 use cluster_identity::{
     ChannelOptions, Context, Identity, JoinToken, KeyAndCsr, TlsClient, TlsIdentity, connect,
     connect_lazy,
@@ -28,7 +29,10 @@ use tonic::{Response, Status};
 pub use worker::{Known, Session, Worker};
 
 /// Only stops a test that hangs.
-pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+pub fn hang_timeout() -> Duration {
+    Duration::from_secs(60) * test_slowdown()
+}
+
 pub const LEASE: Duration = Duration::from_millis(1500);
 
 /// A loopback address for a server that starts later, or restarts. A socket that is bound but does not listen keeps the
@@ -92,6 +96,7 @@ fn spawn(data: &Path, address: &str, args: &[&str]) -> Child {
     command
         .args(["--data-dir", data.to_str().unwrap(), "--listen", address, "--name", name])
         .args(args)
+        .env("CLUSTER_TEST_RAFT_SLOWDOWN", test_slowdown().to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log)
@@ -169,6 +174,8 @@ impl Cluster {
     }
 
     async fn in_folder(dir: TempDir, managers: usize, lease: Duration) -> Self {
+        // The lease must outlast an election, and `spawn` slows elections down.
+        let lease = if managers > 1 { lease * test_slowdown() } else { lease };
         let lease = format!("{}ms", lease.as_millis());
         let args = ["--bootstrap", "--heartbeat-period", "200ms", "--lease", &lease];
         let first = Manager::start(dir.path(), "manager-1", &args);
@@ -340,10 +347,7 @@ pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) 
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(
-            begun.elapsed() < HANG_TIMEOUT * cluster_daemon::test_slowdown(),
-            "waited in vain for {what}"
-        );
+        assert!(begun.elapsed() < hang_timeout(), "waited in vain for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -182,7 +182,7 @@ async fn a_load_fails_for_a_worker_that_restarts_within_its_lease() {
     session.until("the request", |known| !known.image_requests.is_empty()).await;
     worker.boot += 1;
     let _restarted = worker.ready(&cluster.managers[0]).await;
-    let result = tokio::time::timeout(crate::harness::HANG_TIMEOUT, results.message()).await;
+    let result = tokio::time::timeout(crate::harness::hang_timeout(), results.message()).await;
     let node = result.expect("the load hangs").unwrap().unwrap().node.unwrap();
     assert!(node.error.contains("restarted"), "{node:?}");
 }

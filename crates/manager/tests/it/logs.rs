@@ -7,7 +7,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::Code;
 use tonic::Streaming;
 
-use crate::harness::{Cluster, HANG_TIMEOUT, Session, eventually, refusal};
+use crate::harness::{Cluster, Session, eventually, hang_timeout, refusal};
 
 fn lines(request: &pb::LogRequest, texts: &[(u64, &str)]) -> pb::PublishLogsRequest {
     let line = |(unix_nanos, text): &(u64, &str)| pb::LogLine {
@@ -30,7 +30,7 @@ async fn asked(session: &mut Session) -> pb::LogRequest {
 }
 
 async fn next(stream: &mut Streaming<control::LogsResponse>) -> Option<String> {
-    let message = tokio::time::timeout(HANG_TIMEOUT, stream.message()).await;
+    let message = tokio::time::timeout(hang_timeout(), stream.message()).await;
     match message.expect("no line came").unwrap()?.item? {
         Item::Line(line) => Some(format!(
             "{}.{} {} {}",
@@ -106,7 +106,7 @@ async fn following_goes_on_to_the_next_task_and_ends_when_lines_may_be_missing()
     // When the worker is back only the reader knows what it has had.
     drop((stream, session));
     let mut session = worker.ready(&cluster.managers[0]).await;
-    let ended = tokio::time::timeout(HANG_TIMEOUT, reader.message()).await.expect("it ends");
+    let ended = tokio::time::timeout(hang_timeout(), reader.message()).await.expect("it ends");
     assert_eq!(ended.unwrap_err().code(), tonic::Code::Unavailable);
     let request = control::LogsRequest {
         service: "web".into(),
@@ -126,7 +126,7 @@ async fn following_goes_on_to_the_next_task_and_ends_when_lines_may_be_missing()
 
     // The reader goes: the worker's stream ends.
     drop(reader);
-    tokio::time::timeout(HANG_TIMEOUT, stream.closed()).await.expect("nobody reads any more");
+    tokio::time::timeout(hang_timeout(), stream.closed()).await.expect("nobody reads any more");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use cluster_pb::dispatcher::v1::worker_message::Item as Said;
 use cluster_pb::dispatcher::v1::{Usage, UsageSum};
 use nix::sys::signal::Signal;
 
-use crate::harness::{Cluster, HANG_TIMEOUT, eventually};
+use crate::harness::{Cluster, eventually, hang_timeout};
 
 fn sum(id: u64, memory_bytes: u64) -> UsageSum {
     UsageSum { id, count: 1, in_use: Some(InUse { memory_bytes, ..Default::default() }) }
@@ -67,7 +67,7 @@ async fn sums_come_from_all_managers_count_once_and_outlast_a_hung_manager() {
     // But this one; and with it the majority is gone.
     cluster.managers[2].signal(Signal::SIGSTOP);
     // The stopped managers never continue, so any answer proves that they are not waited for.
-    let answer = tokio::time::timeout(HANG_TIMEOUT, ask(&cluster, 0, "")).await;
+    let answer = tokio::time::timeout(hang_timeout(), ask(&cluster, 0, "")).await;
     let GetUsageResponse { services, notices, .. } = answer.expect("the request hangs");
     assert_eq!((services[0].in_use, services[0].unmeasured), (None, 2));
     let named = "no numbers from worker-1, worker-2: manager ";

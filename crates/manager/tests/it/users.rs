@@ -9,7 +9,7 @@ use cluster_wire::Code;
 use cluster_wire::error::code_of;
 use tonic::{Response, Status};
 
-use crate::harness::{Cluster, HANG_TIMEOUT, channel, eventually, refusal};
+use crate::harness::{Cluster, channel, eventually, hang_timeout, refusal};
 
 async fn create(cluster: &Cluster, by: &TlsIdentity, name: &str) -> TlsIdentity {
     let key = KeyAndCsr::generate().unwrap();
@@ -68,7 +68,7 @@ pub async fn come_and_go(cluster: &mut Cluster) {
     assert!(seen.message().await.unwrap().is_some());
     revoke(&first, &anna, "ben").await.unwrap();
     let end = async { while seen.message().await.is_ok_and(|seen| seen.is_some()) {} };
-    tokio::time::timeout(HANG_TIMEOUT, end).await.unwrap();
+    tokio::time::timeout(hang_timeout(), end).await.unwrap();
     refused_everywhere(cluster, &ben).await;
     let csr_der = KeyAndCsr::generate().unwrap().csr_pem.into_bytes();
     let renewal = CaClient::new(channel(&first, &ben)).renew(RenewRequest { csr_der }).await;

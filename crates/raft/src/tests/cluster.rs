@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 
-use super::fixture::{CLUSTER, Group, HANG_TIMEOUT, bootstrap, connector, within, write};
+use super::fixture::{CLUSTER, Group, bootstrap, connector, hang_timeout, within, write};
 use crate::{ProposeError, RaftConfig, RaftNode, StartError, StorageError};
 
 fn as_is(_: &mut RaftConfig) {}
@@ -102,7 +102,7 @@ async fn writes_under_way_when_a_leader_dies_are_answered_and_done_once() {
         // Some are answered, some are on their way.
         let first = NodeId(numbers[0]);
         let seen = || node.view().state.node(first).is_some().then_some(());
-        within(HANG_TIMEOUT, seen).await.unwrap();
+        within(hang_timeout(), seen).await.unwrap();
         group.managers[leader].kill().await;
         for (number, done) in numbers.iter().zip(join_all(writes).await) {
             let done = done.unwrap();
@@ -131,7 +131,7 @@ async fn a_peer_that_cannot_be_reached_is_not_asked_without_a_pause() {
     // Something to be sent to it.
     group.managers[leader].node().propose(write(1000)).await.unwrap();
     let more = || (attempts.load(Ordering::Relaxed) > 3).then_some(());
-    within(HANG_TIMEOUT, more).await.expect("it is not asked at all");
+    within(hang_timeout(), more).await.expect("it is not asked at all");
     let before = attempts.load(Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let after = attempts.load(Ordering::Relaxed);
@@ -156,14 +156,14 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_write_is_lost() {
             })
             .collect();
         let before = next.load(Ordering::Relaxed);
-        within(HANG_TIMEOUT, || (next.load(Ordering::Relaxed) > before + 50).then_some(()))
+        within(hang_timeout(), || (next.load(Ordering::Relaxed) > before + 50).then_some(()))
             .await
             .unwrap();
         group.managers[leader].kill().await;
         let killed = Instant::now();
         let other = group.running().next().unwrap().node().clone();
         while other.propose(write(next.fetch_add(1, Ordering::Relaxed))).await.is_err() {
-            assert!(killed.elapsed() < HANG_TIMEOUT, "no new leader takes writes");
+            assert!(killed.elapsed() < hang_timeout(), "no new leader takes writes");
         }
         let outage = killed.elapsed();
         eprintln!("a write was acknowledged {outage:?} after the leader was killed");
@@ -208,7 +208,7 @@ async fn a_follower_that_was_away_catches_up_from_a_snapshot() {
     for number in 1000..1400 {
         group.managers[leader].node().propose(write(number)).await.unwrap();
     }
-    let purged = within(HANG_TIMEOUT, || {
+    let purged = within(hang_timeout(), || {
         let status = group.managers[leader].node().status();
         status.purged.filter(|purged| *purged > 100 && status.snapshot.is_some())
     });
@@ -234,7 +234,7 @@ async fn few_large_commands_make_a_snapshot_too() {
     for number in 1000..1100 {
         node.propose(write(number)).await.unwrap();
     }
-    let saved = within(HANG_TIMEOUT, || node.status().snapshot);
+    let saved = within(hang_timeout(), || node.status().snapshot);
     saved.await.expect("no snapshot was made");
 }
 
@@ -248,7 +248,7 @@ async fn a_burst_is_saved_once_it_is_over() {
         node.propose(write(number)).await.unwrap();
     }
     let all = || node.status().snapshot.filter(|index| *index >= 200);
-    within(HANG_TIMEOUT, all).await.expect("no snapshot of all was made");
+    within(hang_timeout(), all).await.expect("no snapshot of all was made");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -262,18 +262,19 @@ async fn without_a_majority_calls_fail_in_time_and_say_why() {
     }
     let alone = group.managers[leader].node();
     for number in 0..2 {
-        let outcome = timeout(HANG_TIMEOUT, alone.propose(write(5000 + number))).await;
+        let outcome = timeout(hang_timeout(), alone.propose(write(5000 + number))).await;
         let error = outcome.expect("the write hangs").unwrap_err();
         assert!(error.to_string().contains("majority"), "{error}");
     }
-    let outcome = timeout(HANG_TIMEOUT, alone.read_index()).await;
+    let outcome = timeout(hang_timeout(), alone.read_index()).await;
     let error = outcome.expect("the read hangs").unwrap_err();
     assert!(error.to_string().contains("majority"), "{error}");
     // What is stale may still be read, and it does not claim to lead.
     assert!(alone.view().state.cluster().is_some());
     let leadership = alone.leadership();
-    let resigned =
-        within(HANG_TIMEOUT, || (!leadership.borrow().this_node_leads_and_caught_up).then_some(()));
+    let resigned = within(hang_timeout(), || {
+        (!leadership.borrow().this_node_leads_and_caught_up).then_some(())
+    });
     resigned.await.expect("it still claims to lead");
 
     group.managers[(leader + 1) % 3].start().await;
@@ -288,7 +289,7 @@ async fn managers_come_and_go() {
     let follower = group.managers[(leader + 1) % 3].node();
     // The leader itself, asked for through a follower.
     follower.remove_manager(group.managers[leader].id).await.unwrap();
-    let rest = within(HANG_TIMEOUT, || {
+    let rest = within(hang_timeout(), || {
         let heads = follower.leadership().borrow().leader.clone();
         heads.filter(|(id, _)| *id != group.managers[leader].id)
     });
@@ -310,7 +311,7 @@ async fn leadership_can_be_handed_over() {
     let leader = group.leader().await;
     let heir = (leader + 1) % 3;
     group.managers[leader].node().transfer_leadership(group.managers[heir].id).await.unwrap();
-    let took = within(HANG_TIMEOUT, || {
+    let took = within(hang_timeout(), || {
         group.managers[heir]
             .node()
             .leadership()

@@ -19,7 +19,9 @@ use crate::{Connector, RaftConfig, RaftNode, codec};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(77);
 /// Only stops a test that hangs.
-pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) fn hang_timeout() -> Duration {
+    Duration::from_secs(60) * cluster_daemon::test_slowdown()
+}
 
 /// A loopback address for a server that starts later, or restarts. A socket that is bound but does not listen keeps the
 /// kernel from giving the port to others until this process ends, and `SO_REUSEADDR` lets the server use it.
@@ -153,6 +155,7 @@ impl Group {
             let address = reserve_address();
             let home: PathBuf = dir.path().join(id.to_string());
             let mut config = RaftConfig::new(home, CLUSTER, NodeId(id), address.to_string());
+            config.timing = config.timing.slowed_down(cluster_daemon::test_slowdown());
             change(&mut config);
             let (id, connector) = (NodeId(id), connector(NodeId(id)));
             let mut manager = Manager { id, address, config, connector, running: None };
@@ -184,7 +187,7 @@ impl Group {
 
     /// Index of the manager that leads and may plan.
     pub(crate) async fn leader(&self) -> usize {
-        let found = within(HANG_TIMEOUT, || {
+        let found = within(hang_timeout(), || {
             self.managers.iter().position(|manager| {
                 manager.is_running()
                     && manager.node().leadership().borrow().this_node_leads_and_caught_up
@@ -195,7 +198,7 @@ impl Group {
 
     /// Waits until all running managers stand at `index`, and checks that they agree.
     pub(crate) async fn agree_at(&self, index: u64) {
-        let agreed = within(HANG_TIMEOUT, || {
+        let agreed = within(hang_timeout(), || {
             let views: Vec<_> = self.running().map(|manager| manager.node().view()).collect();
             let level = views.iter().all(|view| view.applied_index >= index)
                 && views.iter().all(|view| view.applied_index == views[0].applied_index);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::fixture::{Group, HANG_TIMEOUT, bootstrap, within, write};
+use super::fixture::{Group, bootstrap, hang_timeout, within, write};
 use crate::RaftNode;
 use crate::types::{Membership, Node, Payload};
 
@@ -34,7 +34,7 @@ async fn whoever_leads_finishes_a_change_that_was_left_half_done() {
     let first = group.managers[0].node();
     first.raft().append_membership(half_done(), Payload::Blank, []).await.unwrap();
     let whole = |node: &RaftNode| (voters(node) == [[1, 2, 3].into()]).then_some(());
-    within(HANG_TIMEOUT, || whole(first)).await.expect("the second step is missing");
+    within(hang_timeout(), || whole(first)).await.expect("the second step is missing");
 
     // Now one may fail.
     group.managers[1].kill().await;
@@ -53,7 +53,7 @@ async fn a_client_that_goes_away_does_not_cut_a_change() {
         let _ = tokio::time::timeout(patience, first.promote_here(spare)).await;
         // Also what was not begun is whole.
         let whole = || (voters(first).len() == 1).then_some(());
-        within(HANG_TIMEOUT, whole).await.expect("the change is left half-done");
+        within(hang_timeout(), whole).await.expect("the change is left half-done");
         first.demote_here(spare).await.unwrap();
         assert_eq!(voters(first), [[1, 2].into()]);
     }

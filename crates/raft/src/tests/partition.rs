@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::fixture::{Group, HANG_TIMEOUT, connector, write};
+use super::fixture::{Group, connector, hang_timeout, write};
 use crate::Connector;
 
 /// A relay from each manager to each address, so that one direction of one link can be cut.
@@ -75,7 +75,7 @@ async fn a_leader_without_its_majority_does_not_keep_others_from_leading() {
     let cut = Instant::now();
     let mut number = 1000;
     while group.managers[one].node().propose(write(number)).await.is_err() {
-        assert!(cut.elapsed() < HANG_TIMEOUT, "three of five reach each other");
+        assert!(cut.elapsed() < hang_timeout(), "three of five reach each other");
         number += 1;
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::fixture::{Group, HANG_TIMEOUT, write};
+use super::fixture::{Group, hang_timeout, write};
 
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
@@ -37,7 +37,7 @@ async fn a_manager_that_was_put_back_takes_no_part() {
     let old = put_back(&mut group).await;
     group.managers[old].start().await;
     let back = group.managers[old].node();
-    let reason = tokio::time::timeout(HANG_TIMEOUT, back.went_back()).await;
+    let reason = tokio::time::timeout(hang_timeout(), back.went_back()).await;
     let reason = reason.expect("it is told");
     assert!(reason.contains("went back in time"), "{reason}");
 
@@ -65,7 +65,7 @@ async fn also_when_all_start_at_once() {
         group.managers[at].start().await;
     }
     let back = group.managers[old].node();
-    tokio::time::timeout(HANG_TIMEOUT, back.went_back()).await.expect("it is told");
+    tokio::time::timeout(hang_timeout(), back.went_back()).await.expect("it is told");
     let leader = group.leader().await;
     let view = group.managers[leader].node().read_index().await.unwrap();
     assert_eq!(view.state.node_count(), 101, "nothing that was acknowledged is lost");
@@ -92,7 +92,7 @@ async fn a_manager_that_lost_its_log_has_no_vote() {
 
     group.managers[leader].start().await;
     let back = group.managers[lost].node();
-    let reason = tokio::time::timeout(HANG_TIMEOUT, back.went_back()).await;
+    let reason = tokio::time::timeout(hang_timeout(), back.went_back()).await;
     let reason = reason.expect("it is told");
     assert!(reason.contains("went back in time"), "{reason}");
     group.leader().await;

@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::fixture::{Group, HANG_TIMEOUT, within, write};
+use super::fixture::{Group, hang_timeout, within, write};
 use crate::leadership::caught_up;
 
 /// Writes under way and those that follow are all answered while the leader hands over.
@@ -34,7 +34,7 @@ async fn no_write_fails_while_the_leader_hands_over() {
     for _ in 0..3 {
         let before = next.load(Ordering::Relaxed);
         let some = || (next.load(Ordering::Relaxed) > before + 100).then_some(());
-        within(HANG_TIMEOUT, some).await.expect("writes go on");
+        within(hang_timeout(), some).await.expect("writes go on");
         let leader = group.leader().await;
         let old = group.managers[leader].node();
         let heir = old.hand_over().await.expect("somebody takes over");
@@ -74,7 +74,7 @@ async fn votes_are_given_taken_and_swapped() {
         let seats = first.seats()?;
         seats.iter().all(|seat| seat.silent.is_some() && seat.lag == 0).then_some(())
     };
-    within(HANG_TIMEOUT, heard).await.expect("all are heard, spares too");
+    within(hang_timeout(), heard).await.expect("all are heard, spares too");
     assert_eq!(group.managers[1].node().seats(), None, "only the leader knows");
     first.promote_here(id(2)).await.unwrap();
     assert_eq!(voters(), [1, 2, 3]);

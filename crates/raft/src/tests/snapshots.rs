@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::fixture::{Group, HANG_TIMEOUT, within, write};
+use super::fixture::{Group, hang_timeout, within, write};
 use crate::disk::sim::SimDisk;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +27,7 @@ async fn managers_go_on_without_room_for_a_snapshot_and_write_it_later() {
         group.managers[0].node().propose(write(number)).await.unwrap();
     }
     let all = || (failures().len() == 3).then(failures);
-    let said = within(HANG_TIMEOUT, all).await.expect("all say that it failed");
+    let said = within(hang_timeout(), all).await.expect("all say that it failed");
     assert!(said.iter().all(|reason| reason.contains("No space left")), "{said:?}");
     let unfinished = |disk: &SimDisk| {
         disk.paths().iter().any(|path| path.extension().is_some_and(|kind| kind == "tmp"))
@@ -40,7 +40,7 @@ async fn managers_go_on_without_room_for_a_snapshot_and_write_it_later() {
         let saved = |node: &crate::RaftNode| node.status().snapshot.is_some();
         (failures().is_empty() && group.managers.iter().all(|m| saved(m.node()))).then_some(())
     };
-    within(HANG_TIMEOUT, saved).await.expect("they are written once there is room");
+    within(hang_timeout(), saved).await.expect("they are written once there is room");
     let index = group.managers[2].node().propose(write(2001)).await.unwrap().index;
     group.agree_at(index).await;
 }

@@ -9,7 +9,7 @@ use cluster_pb::raft::v1 as pb;
 use cluster_pb::raft::v1::raft_client::RaftClient;
 use tokio::time::Instant;
 
-use super::fixture::{Group, HANG_TIMEOUT, bootstrap, connector, write};
+use super::fixture::{Group, bootstrap, connector, hang_timeout, write};
 use crate::propose::Failure;
 use crate::{RaftConfig, RaftNode, codec};
 
@@ -37,10 +37,10 @@ async fn restart(group: &mut Group, at: usize, set: u8) {
 /// Proposes a newer command at whoever leads, until that is done or refused for good: who leads may
 /// change, and a new leader has not heard everybody yet.
 async fn propose_newer(group: &Group, number: u64) -> Result<u64, String> {
-    let deadline = Instant::now() + HANG_TIMEOUT;
+    let deadline = Instant::now() + hang_timeout();
     loop {
         let leader = group.managers[group.leader().await].node();
-        let failure = match leader.propose_here(newer(&write(number)), HANG_TIMEOUT).await {
+        let failure = match leader.propose_here(newer(&write(number)), hang_timeout()).await {
             Ok((index, _)) => return Ok(index),
             Err(Failure::NotUnderstood(reason)) if reason.contains("older program") => {
                 return Err(reason);
@@ -55,7 +55,7 @@ async fn propose_newer(group: &Group, number: u64) -> Result<u64, String> {
 /// As `propose_newer`, until nobody is taken for an older program any more: the leader believes
 /// what it heard last until the upgraded manager speaks.
 async fn propose_newer_at_last(group: &Group, number: u64) -> u64 {
-    let deadline = Instant::now() + HANG_TIMEOUT;
+    let deadline = Instant::now() + hang_timeout();
     loop {
         match propose_newer(group, number).await {
             Ok(index) => return index,
@@ -74,7 +74,7 @@ async fn a_newer_command_waits_until_every_manager_understands_it() {
     let before = group.managers[0].node().propose(write(100)).await.unwrap();
     // The leader may still name a restarted manager, until that manager has answered it.
     let (address, deadline) =
-        (group.managers[2].address.to_string(), Instant::now() + HANG_TIMEOUT);
+        (group.managers[2].address.to_string(), Instant::now() + hang_timeout());
     loop {
         let reason = propose_newer(&group, 200).await.unwrap_err();
         if reason.contains(&address) && reason.contains("set 2") {
@@ -112,7 +112,7 @@ async fn a_manager_that_meets_a_newer_command_stops_and_says_why() {
     let index = propose_newer(&group, 200).await.unwrap();
     restart(&mut group, away, 1).await;
     let node = group.managers[away].node().clone();
-    says_so(&tokio::time::timeout(HANG_TIMEOUT, node.failed()).await.unwrap());
+    says_so(&tokio::time::timeout(hang_timeout(), node.failed()).await.unwrap());
     assert!(node.view().applied_index < index, "it went past what it does not know");
     assert!(node.view().state.node(NodeId(200)).is_none());
     drop(node);
@@ -151,7 +151,7 @@ async fn an_older_program_cannot_join_a_group_that_is_past_it() {
 async fn followers_know_what_the_others_understand() {
     let mut group = Group::start(3, understands(2)).await;
     let all: Vec<u64> = group.managers.iter().map(|manager| manager.id.0).collect();
-    let deadline = Instant::now() + HANG_TIMEOUT;
+    let deadline = Instant::now() + hang_timeout();
     for manager in &group.managers {
         while manager.node().understood().told().into_keys().collect::<Vec<_>>() != all {
             assert!(Instant::now() < deadline, "it was not told");
@@ -197,7 +197,7 @@ async fn a_follower_has_its_own_answer_to_a_command() {
     let leader = group.managers[leader].node();
     for _ in 0..2 {
         // The second time it is refused.
-        let (index, response) = leader.propose_here(body.clone(), HANG_TIMEOUT).await.unwrap();
+        let (index, response) = leader.propose_here(body.clone(), hang_timeout()).await.unwrap();
         assert_eq!(follower.own_answer(index, &body).await, Some(response));
     }
 }

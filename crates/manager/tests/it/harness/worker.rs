@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::{HANG_TIMEOUT, Manager, channel};
+use super::{Manager, channel, hang_timeout};
 
 pub struct Worker {
     pub id: String,
@@ -356,7 +356,7 @@ impl Session {
                 }
             }
         };
-        if tokio::time::timeout(HANG_TIMEOUT, listening).await.is_err() {
+        if tokio::time::timeout(hang_timeout(), listening).await.is_err() {
             panic!("waited in vain for {what}: {:?}", self.heard);
         }
     }
@@ -400,7 +400,7 @@ impl Session {
                 }
             }
         };
-        tokio::time::timeout(HANG_TIMEOUT, listening).await.expect("the session should end")
+        tokio::time::timeout(hang_timeout(), listening).await.expect("the session should end")
     }
 
     /// Opens the stream of lines that was asked for; it lasts as long as the sender.

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::harness::{Cluster, HANG_TIMEOUT, Session, eventually, spec};
+use crate::harness::{Cluster, Session, eventually, hang_timeout, spec};
 
 /// What the worker serves, and what it was asked.
 #[derive(Debug, Default)]
@@ -118,7 +118,7 @@ impl Site {
 
     pub async fn worker_until(&self, what: &str, done: impl FnMut(&Front) -> bool) {
         let mut front = self.front.subscribe();
-        let waited = tokio::time::timeout(HANG_TIMEOUT, front.wait_for(done)).await;
+        let waited = tokio::time::timeout(hang_timeout(), front.wait_for(done)).await;
         assert!(waited.is_ok(), "waited in vain for {what}");
     }
 
