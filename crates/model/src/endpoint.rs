@@ -49,9 +49,14 @@ pub fn of_service(state: &State, id: ServiceId) -> Option<ServiceEndpoints> {
 /// Whether new connections may be sent to a task: it is ready, or its service keeps unhealthy tasks and has no better
 /// one. A task that waits for its dump takes none.
 pub fn takes_connections(state: &State, task: &Task) -> bool {
+    takes_connections_unless_restored(state, task) && !state.awaits_restore(task)
+}
+
+/// Like [`takes_connections`], but ignores restores.
+pub fn takes_connections_unless_restored(state: &State, task: &Task) -> bool {
     // Tasks without an address are not announced before they are ready.
     let is_known = || task.is_up() && state.addresses_of_task(task).next().is_some();
-    (task.serves() || is_known() && takes_any(state, task.service)) && !state.awaits_restore(task)
+    task.serves() || is_known() && takes_any(state, task.service)
 }
 
 /// Whether connections come to whatever runs of a service: it keeps unhealthy tasks, and has no others.

@@ -136,6 +136,47 @@ fn open_connection_gets_no_write_acknowledged_while_a_dump_is_restored() {
 }
 
 #[test]
+fn member_of_the_same_database_reaches_a_task_that_reads_its_dump_and_a_client_does_not() {
+    let mut s3 = s3();
+    let site = Site::up("data-members", 1, &["postgres"]);
+    site.back_up_to(&s3.open(site.lab()), S3::CREDENTIALS);
+    site.run("network create backend");
+    let create = |name: &str, port, mount: &str| {
+        let options = ["--network", "backend", "--mount", mount];
+        site.database_with(Kind::Postgres, name, port, &options)
+    };
+    let target = Kind::Postgres.folder();
+    create("db", 5432, &format!("source=db,target={target}"));
+    create("member", 5433, &format!("source=member,target={target}"));
+    create("client", 5434, "type=tmpfs,target=/scratch");
+    site.run_with("volume update db --yes", &DUMP);
+    site.run("volume backup db");
+    let wait_for = |service: &str, expected: &str| {
+        let query = "PGPASSWORD=open psql -h db -U postgres -c '' 2>/dev/null && echo connects || echo fails";
+        site.wait(&format!("{service} {expected}"), || match site.shell(service, query) {
+            result if result.trim() == expected => Ok(()),
+            result => Err(result),
+        });
+    };
+    wait_for("client", "connects");
+
+    site.run_with(
+        "volume restore db --yes --detach --restore-command",
+        &["touch /tmp/begun; tail -f /dev/null"],
+    );
+    site.wait("the restore command runs", || match site.shell("db", "ls /tmp") {
+        files if files.contains("begun") => Ok(()),
+        files => Err(files),
+    });
+    wait_for("client", "fails");
+    wait_for("member", "connects");
+    site.run("service update --force member");
+    wait_for("member", "connects");
+    site.run("volume restore db --cancel");
+    wait_for("client", "connects");
+}
+
+#[test]
 fn a_snapshot_in_s3_comes_back_in_place_beside_it_and_without_a_cluster() {
     let mut s3 = s3();
     let site = Site::up("data-s3", 2, &["sqlite"]);

@@ -8,6 +8,8 @@ use cluster_model::spec::EndpointMode;
 use cluster_model::{Changes, NodeId, NodeState, ServiceId, State, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 
+use super::volumes::{is_hidden, tasks_awaiting_restore};
+
 /// Nodes, services and tasks in one message: below 200 KB.
 const ENTRIES_MAX: usize = 2000;
 
@@ -78,6 +80,10 @@ pub fn delta(old: &State, new: &State, changes: &Changes) -> Vec<pb::Networks> {
         for state in [old, new] {
             tasks.extend(state.tasks_of_node(*node).map(|task| (task.service, task.id)));
         }
+    }
+    if !changes.services.is_empty() {
+        // Whether they are hidden depends on other services.
+        tasks.extend(tasks_awaiting_restore(new).map(|task| (task.service, task.id)));
     }
     for service in &named {
         tasks.extend(new.tasks_of_service(*service).map(|task| (*service, task.id)));
@@ -197,13 +203,14 @@ fn task_entry(state: &State, id: TaskId) -> Option<pb::NetworkTask> {
     let task = state.task(id).filter(|task| task.is_up())?;
     state.node(task.node?).filter(|node| node.state == NodeState::Ready)?;
     let addresses = addresses(state, task);
+    let hidden = is_hidden(state, task);
     (!addresses.is_empty()).then(|| pb::NetworkTask {
         task_id: id.to_string(),
         slot: task.slot,
         addresses,
         created_at_ms: task.created_at_ms,
-        waits: !endpoint::takes_connections(state, task),
-        hidden: state.awaits_restore(task),
+        waits: hidden || !endpoint::takes_connections_unless_restored(state, task),
+        hidden,
     })
 }
 

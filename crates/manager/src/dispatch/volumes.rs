@@ -21,6 +21,7 @@ use cluster_raft::RaftNode;
 use super::images::{ImageRequests, with_digest};
 use crate::clock::ClusterClock;
 use crate::store;
+pub(super) use isolation::{is_hidden, tasks_awaiting_restore};
 use protection::Named;
 pub use protection::{repository, wake_protected};
 

@@ -10,6 +10,7 @@ use imbl::ordmap::DiffItem;
 
 use super::{Part, PartName};
 use crate::id::TaskId;
+use crate::service::Service;
 use crate::state::State;
 use crate::task::Task;
 
@@ -34,6 +35,17 @@ impl State {
     /// Whether a restore keeps connections away from the task, regardless of its health check.
     pub fn awaits_restore(&self, task: &Task) -> bool {
         self.awaited_restore(task).is_some()
+    }
+
+    /// The other services that may be members of the same database as the task: they run its image and have a volume.
+    /// A restore does not keep them away, because the task may need their quorum to become healthy and read its dump.
+    pub fn peer_services<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Service> {
+        let spec = self.service(task.service).and_then(|service| service.task_spec(task.revision));
+        self.services().filter(move |other| {
+            other.id != task.service
+                && spec.is_some_and(|own| own.container.image == other.spec.task.container.image)
+                && other.spec.task.volumes().next().is_some()
+        })
     }
 
     /// Whether ports, names and routes lead to the same tasks as in another view of this cluster.

@@ -3,23 +3,43 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::network::ipv6_prefix;
+use cluster_model::spec::Mode;
 use cluster_model::{Changes, NodeId, State, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 
 use super::protection::parts;
 
-/// Includes tasks that have not started, and those between two attempts of a restore.
-pub(super) fn isolated_tasks(state: &State, node: NodeId) -> Vec<pb::IsolatedTask> {
-    let restored = parts(state).map(|part| part.kept).filter(|part| part.restore.is_some());
+/// Includes tasks that have not started, and those between two attempts of a restore. A task is listed once for each of
+/// its parts that is being restored.
+pub fn tasks_awaiting_restore(state: &State) -> impl Iterator<Item = &Task> {
+    let parts = parts(state).take_while(|_| state.has_had_protection());
+    let restored = parts.map(|part| part.kept).filter(|part| part.restore.is_some());
     let tasks = restored.flat_map(|part| part.tasks.iter()).filter_map(|id| state.task(*id));
-    let tasks = tasks.filter(|task| task.node == Some(node) && state.awaits_restore(task));
-    // A task can have several parts that are being restored.
+    tasks.filter(|task| state.awaits_restore(task))
+}
+
+/// Whether names and the address of its service must not lead other services to the task.
+///
+/// If each member of a database is a service with one replica, the members reach each other by those names and
+/// addresses. They then stay in place, and the worker's filter alone keeps clients away.
+pub fn is_hidden(state: &State, task: &Task) -> bool {
+    let is_only_replica = || {
+        let mode = state.service(task.service).map(|service| service.spec.mode);
+        mode == Some(Mode::Replicated { replicas: 1 })
+    };
+    state.awaits_restore(task) && !(is_only_replica() && state.peer_services(task).next().is_some())
+}
+
+pub(super) fn isolated_tasks(state: &State, node: NodeId) -> Vec<pb::IsolatedTask> {
+    let tasks = tasks_awaiting_restore(state).filter(|task| task.node == Some(node));
     let tasks: BTreeMap<TaskId, &Task> = tasks.map(|task| (task.id, task)).collect();
     tasks.into_values().map(|task| isolated_task(state, task)).collect()
 }
 
 fn isolated_task(state: &State, task: &Task) -> pb::IsolatedTask {
-    let peers = state.tasks_of_service(task.service).filter(|peer| peer.id != task.id);
+    let services = state.peer_services(task).map(|service| service.id).chain([task.service]);
+    let peers = services.flat_map(|service| state.tasks_of_service(service));
+    let peers = peers.filter(|peer| peer.id != task.id);
     let addresses = peers.flat_map(|peer| state.addresses_of_task(peer));
     pb::IsolatedTask {
         task_id: task.id.to_string(),
@@ -28,12 +48,11 @@ fn isolated_task(state: &State, task: &Task) -> pb::IsolatedTask {
     }
 }
 
-/// The nodes with an isolated task whose peers may have changed. Tasks of one service have parts of the same volumes.
+/// The nodes with an isolated task whose peers may have changed. Every peer has a volume.
 pub(super) fn nodes_with_changed_peers(state: &State, changes: &Changes) -> BTreeSet<NodeId> {
-    let changed = changes.tasks.iter().filter_map(|change| state.task(change.task));
-    let volumes: BTreeSet<&str> =
-        changed.flat_map(|task| state.parts_of_task(task)).map(|(name, ..)| name).collect();
-    let volumes = volumes.into_iter().filter_map(|name| state.volume(name));
-    let parts = volumes.flat_map(|volume| volume.parts.values());
-    parts.filter(|part| part.restore.is_some()).map(|part| part.home).collect()
+    let mut changed = changes.tasks.iter().filter_map(|change| state.task(change.task));
+    if changes.services.is_empty() && !changed.any(|it| state.parts_of_task(it).next().is_some()) {
+        return BTreeSet::new();
+    }
+    tasks_awaiting_restore(state).filter_map(|task| task.node).collect()
 }
