@@ -5,8 +5,9 @@ use std::time::Duration;
 use cluster_client::{Client, Error};
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{
-    BackUpVolumeRequest, ListBackupsRequest, ListBackupsResponse, Volume, VolumePart,
+    BackUpVolumeRequest, Backup, ListBackupsRequest, ListBackupsResponse, Volume, VolumePart,
 };
+use cluster_wire::backups::SET_ASIDE;
 use serde::Serialize;
 
 use super::protection::{ProtectionView, is_btrfs};
@@ -199,7 +200,7 @@ fn suspect(stored: &ListBackupsResponse, volumes: &[Volume]) -> Option<String> {
     let (volume, name) = part(&stored.part);
     let volume = volumes.iter().find(|known| known.name == volume)?;
     let status = part_of(volume, &name).ok()?.backups.as_ref()?;
-    let newest = stored.backups.last()?;
+    let newest = stored.backups.iter().rfind(|backup| backup.method != SET_ASIDE)?;
     let (shown, hint) = (&stored.part, older_backup_hint(&stored.part));
     if let Some(check) = status.checked.as_ref().filter(|it| !it.error.is_empty()) {
         return Some(format!(
@@ -230,7 +231,8 @@ fn missing(stored: &ListBackupsResponse, volumes: &[Volume]) -> Option<String> {
     let (volume, name) = part(&stored.part);
     let volume = volumes.iter().find(|known| known.name == volume)?;
     let last = part_of(volume, &name).ok()?.backups.as_ref()?.last.as_ref()?;
-    let is_there = stored.backups.iter().any(|it| it.id == last.id || it.at_ms >= last.at_ms);
+    let is_later = |it: &Backup| it.method != SET_ASIDE && it.at_ms >= last.at_ms;
+    let is_there = stored.backups.iter().any(|it| it.id == last.id || is_later(it));
     (!is_there).then(|| {
         format!(
             "warning: backup {} of {} is missing at {}; unless you moved or removed it, check that all workers have that storage",

@@ -200,6 +200,26 @@ fn suspect_backups_are_reported_before_the_confirmation() {
 }
 
 #[test]
+fn a_set_aside_dump_is_not_blamed_for_a_failed_backup() {
+    let good = backup("aa01", 60_000);
+    let set_aside = Backup { method: "set-aside".into(), ..backup("dd02", 1000) };
+    let status = PartBackups {
+        last: Some(good.clone()),
+        backed_up: ended(1, "the command failed"),
+        ..Default::default()
+    };
+    let listed = ListBackupsResponse {
+        part: "db/1".into(),
+        backups: vec![good, set_aside],
+        ..Default::default()
+    };
+    let script = story(two_copies(), &[VolumePart { backups: Some(status), ..part() }])
+        .answer(move |_: &ListBackupsRequest| Ok(listed.clone()));
+    let (ran, _manager) = crate::testing::run(script, &["volume", "backups", "db"]);
+    assert!(ran.out.contains("dd02") && !ran.err.contains("warning"), "{}{}", ran.out, ran.err);
+}
+
+#[test]
 fn cancelling_names_the_parts_and_begins_no_restore() {
     let script = story(two_copies(), &[part()]).answer(|_: &CancelRestoreRequest| {
         let parts = vec!["db/1".into(), "log/1".into()];
