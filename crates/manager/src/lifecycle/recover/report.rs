@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use cluster_daemon::date_ms;
 use cluster_model::volume::backups::Method;
+use cluster_model::volume::restoring::Origin;
 use cluster_model::volume::{Part, PartName};
 use cluster_model::{Manager, NodeState, State};
 
@@ -162,6 +163,13 @@ pub fn volumes(state: &State) -> String {
 }
 
 fn fate(part: &Part) -> String {
+    // A restore of a chosen backup goes on, for example that of `volume restore --as`.
+    if let Some(Origin::Backup { volume, part, id, .. }) =
+        part.restore.as_ref().map(|it| &it.origin)
+        && !id.is_empty()
+    {
+        return format!("comes back from backup {id} of {volume}/{part}");
+    }
     let known = part.backups.last.as_ref().map(|last| {
         let age = span(date_ms().saturating_sub(last.at_ms));
         (last.method, format!("{} ({}, {age} old)", last.id, last.method.name()))

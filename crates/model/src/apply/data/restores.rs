@@ -254,6 +254,12 @@ impl Step<'_> {
                 // Its first try gets a ticket with its node.
                 self.begin_restore(&at, &from, (None, true), 0, at_ms)?;
             }
+            // Failures on the lost machines say nothing about the restores that begin now.
+            self.edit_parts(name, |part| {
+                if let Some(restore) = &mut part.restore {
+                    (restore.ticket, part.restored) = (0, None);
+                }
+            });
         }
         Ok(())
     }

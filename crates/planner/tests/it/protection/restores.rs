@@ -101,6 +101,19 @@ fn on_new_machines_no_task_starts_before_its_data_is_back() {
 }
 
 #[test]
+fn a_recovery_forgets_the_failure_of_an_earlier_restore() {
+    let mut world = backed_up(Protection::default());
+    world.finish("data", None);
+    restore(&mut world, files(), false).expect("begun");
+    world.protect(1);
+    world.finish("data", Some("no room"));
+    assert!(world.part("data").restored.is_some());
+    world.change(DataChange::LoseMachines).expect("lost");
+    let part = world.part("data");
+    assert!(part.restore.is_some() && part.restored.is_none(), "{part:?}");
+}
+
+#[test]
 fn a_dump_gets_an_empty_part_and_no_backup_is_made_of_that() {
     let (backup_command, restore_command) = ("dump".to_owned(), "read".to_owned());
     let mut world = backed_up(Protection { backup_command, restore_command, ..Default::default() });
