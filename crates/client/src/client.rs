@@ -17,7 +17,7 @@ use std::any::Any;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use cluster_identity::{ChannelOptions, Context, TlsClient, TlsIdentity, find_connect_error};
+use cluster_identity::{Context, TlsClient, TlsIdentity, find_connect_error};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::control::v1::exec_request::Item;
@@ -65,7 +65,6 @@ pub struct Client {
     /// Only grows, so that indexes stay valid.
     managers: Vec<String>,
     timeout: Duration,
-    options: ChannelOptions,
     /// The manager in use, by its index in the list.
     current: Option<(usize, Control)>,
     /// How much that manager understands, once it has responded.
@@ -102,7 +101,6 @@ impl Client {
             clock: Clock::default(),
             managers: context.contacts(),
             timeout,
-            options: ChannelOptions::default(),
             current: None,
             understands: None,
             useless: Vec::new(),

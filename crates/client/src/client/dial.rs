@@ -17,6 +17,8 @@ const ONE_MANAGER: Duration = Duration::from_secs(3);
 /// A manager that has not responded by then gets competition from the next in the list: one that
 /// lost power would otherwise cost every command [`ONE_MANAGER`].
 const PATIENCE: Duration = Duration::from_millis(100);
+/// A dead connection is noticed after this time, however long the caller's timeout is.
+const KEEP_ALIVE_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// The wait before a manager that refused the connection is dialled again: it listens only after it has read its state.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -27,10 +29,15 @@ impl Client {
         if self.useless.len() >= self.managers.len() {
             self.useless.clear();
         }
-        let options = ChannelOptions {
+        let mut options = ChannelOptions {
             connect_timeout: ONE_MANAGER.min(self.timeout),
-            ..self.options.clone()
+            ..ChannelOptions::default()
         };
+        if self.managers.len() == 1 {
+            // No other manager could take over, so a busy one gets the whole timeout.
+            options.keep_alive_timeout =
+                self.timeout.clamp(options.keep_alive_timeout, KEEP_ALIVE_TIMEOUT_MAX);
+        }
         let places: Vec<usize> =
             (0..self.managers.len()).filter(|place| !self.useless.contains(place)).collect();
         let mut waiting = places.into_iter().peekable();

@@ -4,7 +4,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use cluster_identity::{Ca, Context, Role, Subject, now_unix};
-use cluster_pb::control::v1::{NodeImages, StoredImage, Volume, VolumePart};
+use cluster_pb::control::v1::{
+    ListImagesRequest, ListImagesResponse, NodeImages, StoredImage, Volume, VolumePart,
+};
 use cluster_wire::{Code, Failure};
 
 use crate::testing::fake::{FakeManager, Script};
@@ -252,6 +254,18 @@ fn a_call_that_older_managers_do_not_know_is_no_missing_object() {
     assert!(told && !ran.err.contains("E0102"), "{}", ran.err);
 }
 
+#[test]
+fn the_only_manager_gets_the_whole_timeout_even_if_it_answers_no_pings() {
+    let script = Script::default().answer(|_: &ListImagesRequest| {
+        // This blocks the manager's only thread for longer than a ping normally may take.
+        std::thread::sleep(Duration::from_secs(6));
+        Ok(ListImagesResponse::default())
+    });
+    let (ran, manager) = crate::testing::run(script, &["--timeout", "5m", "image", "ls"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    assert_eq!(manager.sent::<ListImagesRequest>().len(), 1);
+}
+
 /// Lists that do not come in pages: 100 images on each of 5,000 nodes, and a volume with data of 50,000 tasks.
 #[test]
 fn the_longest_answers_of_a_large_cluster_are_read() {
@@ -282,7 +296,7 @@ fn the_longest_answers_of_a_large_cluster_are_read() {
     let manager = FakeManager::start(&ca, script);
     let context = to(&ca, &[manager.address]);
     for (kind, rows) in [("image", 100), ("volume", 50_000)] {
-        let ran = clusterctl(&context, &[kind, "ls"]);
+        let ran = clusterctl(&context, &["--timeout", "5m", kind, "ls"]);
         assert_eq!((ran.code, ran.out.lines().count()), (0, 1 + rows), "{kind}: {}", ran.err);
     }
 }

@@ -123,8 +123,7 @@ pub struct FakeManager {
 impl FakeManager {
     pub fn start(ca: &Ca, script: Script) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            // One thread answers pings while the other encodes a long response.
-            .worker_threads(2)
+            .worker_threads(1)
             .enable_all()
             .build()
             .unwrap();
