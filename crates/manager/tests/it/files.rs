@@ -3,7 +3,7 @@
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as types;
 
-use crate::harness::{Cluster, eventually, spec};
+use crate::harness::{Cluster, spec};
 
 #[tokio::test]
 async fn secrets_go_to_workers_whose_tasks_use_them_and_to_no_others() {
@@ -18,10 +18,6 @@ async fn secrets_go_to_workers_whose_tasks_use_them_and_to_no_others() {
     cluster.control(0).create_file(create).await.unwrap();
     let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
     let mut busy = one.ready(&cluster.managers[0]).await;
-    eventually("a ready node", async || {
-        (cluster.node(0, "worker-1").await.state == "ready").then_some(())
-    })
-    .await;
     let mut wanted = spec("web", 1, 0);
     let container = wanted.task.as_mut().unwrap().container.as_mut().unwrap();
     let using = types::FileUse {

@@ -297,7 +297,8 @@ pub fn spec(name: &str, replicas: u32, published: u32) -> types::ServiceSpec {
 }
 
 pub fn channel(address: &str, identity: &TlsIdentity) -> Channel {
-    connect_lazy(address, &TlsClient::manager(identity), &ChannelOptions::default()).unwrap()
+    let options = ChannelOptions { keep_alive_timeout: hang_timeout(), ..Default::default() };
+    connect_lazy(address, &TlsClient::manager(identity), &options).unwrap()
 }
 
 /// A machine's first call: a certificate for a token.

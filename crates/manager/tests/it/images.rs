@@ -5,7 +5,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::types::v1 as types;
 
-use crate::harness::{Cluster, Session, eventually, spec};
+use crate::harness::{Cluster, Session, spec};
 
 const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
 const TWO: &str = "sha256:2222222222222222222222222222222222222222222222222222222222222222";
@@ -17,13 +17,6 @@ fn digest(digest: &str) -> pb::ImageReply {
 async fn service(cluster: &Cluster) -> types::Service {
     let request = control::GetServiceRequest { service: "web".into(), stale: false };
     cluster.control(0).get_service(request).await.unwrap().into_inner().service.unwrap()
-}
-
-async fn is_ready(cluster: &Cluster, worker: &str) {
-    eventually("a ready node", async || {
-        (cluster.node(0, worker).await.state == "ready").then_some(())
-    })
-    .await;
 }
 
 fn pinned(service: &types::Service) -> Option<String> {
@@ -71,7 +64,6 @@ async fn a_revision_runs_the_content_that_its_tag_had() {
     worker.has_images = true;
     // The manager that is asked finds the worker through the other one.
     let mut session = worker.ready(&cluster.managers[1]).await;
-    is_ready(&cluster, "worker-1").await;
     let request =
         control::CreateServiceRequest { spec: Some(spec("web", 1, 0)), ..Default::default() };
     let mut control = cluster.control(0);
@@ -124,7 +116,6 @@ async fn what_any_worker_has_loaded_is_meant_and_no_registry_is_asked() {
         let mut worker = cluster.worker(name).await;
         worker.has_images = true;
         sessions.push(worker.ready(&cluster.managers[manager]).await);
-        is_ready(&cluster, name).await;
     }
     let request =
         control::CreateServiceRequest { spec: Some(spec("web", 1, 0)), ..Default::default() };
@@ -150,7 +141,6 @@ async fn workers_of_another_manager_may_have_many_images() {
         let mut worker = cluster.worker(name).await;
         worker.has_images = true;
         sessions.push(worker.ready(&cluster.managers[1]).await);
-        is_ready(&cluster, name).await;
     }
     let image = |number| control::StoredImage {
         name: format!("registry.example.com/shop/service:{number}"),
@@ -175,7 +165,6 @@ async fn a_load_fails_for_a_worker_that_restarts_within_its_lease() {
     let mut worker = cluster.worker("worker-1").await;
     worker.has_images = true;
     let mut session = worker.ready(&cluster.managers[0]).await;
-    is_ready(&cluster, "worker-1").await;
     let upload = control::LoadImagesRequest { chunk: b"archive".to_vec(), ..Default::default() };
     let loading = cluster.control(0).load_images(tokio_stream::iter([upload])).await;
     let mut results = loading.unwrap().into_inner();
@@ -237,7 +226,6 @@ async fn logins_go_to_workers_that_pull_and_to_no_others() {
 
     let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
     let mut busy = one.ready(&cluster.managers[0]).await;
-    is_ready(&cluster, "worker-1").await;
     cluster.service("web", 1, 0).await;
     busy.until("the login", |known| known.logins == ["docker.io"]).await;
     let idle = two.ready(&cluster.managers[0]).await;

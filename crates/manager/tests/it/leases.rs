@@ -50,12 +50,6 @@ async fn sessions_outlive_their_leader_and_losses_are_noticed_across_it() {
     let mut second = silent.ready(&cluster.managers[others[1]]).await;
     // Only the leader ever heard this one.
     let mut third = unknown.ready(&cluster.managers[leader]).await;
-    for name in ["worker-1", "worker-2", "worker-3"] {
-        eventually("ready nodes", async || {
-            (cluster.node(others[0], name).await.state == "ready").then_some(())
-        })
-        .await;
-    }
     first.until("all managers", |known| known.managers.len() == 3).await;
     cluster.service("web", 3, 8080).await;
     let kept = first.run(1).await;

@@ -49,12 +49,6 @@ async fn lines_of_all_workers_come_in_order_through_any_manager() {
     let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
     let mut first = one.ready(&cluster.managers[0]).await;
     let mut second = two.ready(&cluster.managers[1]).await;
-    for name in ["worker-1", "worker-2"] {
-        eventually("ready nodes", async || {
-            (cluster.node(0, name).await.state == "ready").then_some(())
-        })
-        .await;
-    }
     cluster.service("web", 2, 0).await;
     first.run(1).await;
     second.run(1).await;

@@ -132,12 +132,6 @@ async fn a_task_is_withdrawn_when_every_worker_has_said_so() {
     let manager = &cluster.managers[0];
     let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
     let (mut first, mut second) = (one.ready(manager).await, two.ready(manager).await);
-    for name in ["worker-1", "worker-2"] {
-        eventually("ready nodes", async || {
-            (cluster.node(0, name).await.state == "ready").then_some(())
-        })
-        .await;
-    }
     let id = cluster.service("web", 2, 8080).await;
     let mut tasks = first.run(1).await;
     tasks.extend(second.run(1).await);

@@ -42,10 +42,6 @@ async fn sums_come_from_all_managers_count_once_and_outlast_a_hung_manager() {
     let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
     let mut first = one.ready(&cluster.managers[1]).await;
     let mut second = two.ready(&cluster.managers[2]).await;
-    for name in ["worker-1", "worker-2"] {
-        eventually(name, async || (cluster.node(0, name).await.state == "ready").then_some(()))
-            .await;
-    }
     let web = cluster.service("web", 2, 0).await;
     first.run(1).await;
     second.run(1).await;
@@ -83,8 +79,6 @@ async fn tasks_are_asked_for_only_by_who_watches_them_and_older_workers_are_name
     cluster.service("web", 1, 0).await;
     let task: TaskId = session.run(1).await[0].parse().unwrap();
     let _old = old.ready(&cluster.managers[0]).await;
-    eventually("both", async || (cluster.node(0, "old").await.state == "ready").then_some(()))
-        .await;
 
     assert_eq!(ask(&cluster, 0, "").await.notices[0], "no numbers from old: older release");
     session.until("a watch", |known| !known.watches.is_empty()).await;

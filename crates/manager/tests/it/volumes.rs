@@ -6,7 +6,7 @@ use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::dispatcher::v1::worker_message::Item as Said;
 use cluster_pb::types::v1 as types;
 
-use crate::harness::{Cluster, eventually, spec};
+use crate::harness::{Cluster, spec};
 
 pub fn with_volume() -> types::ServiceSpec {
     let mut wanted = spec("db", 1, 0);
@@ -50,10 +50,6 @@ async fn data_moves_while_its_task_goes_on() {
     let cluster = Cluster::new().await;
     let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
     let mut home = one.ready(&cluster.managers[0]).await;
-    eventually("a ready node", async || {
-        (cluster.node(0, "worker-1").await.state == "ready").then_some(())
-    })
-    .await;
     let request = control::CreateServiceRequest { spec: Some(with_volume()), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
     let task = home.run(1).await.remove(0);
@@ -101,10 +97,6 @@ async fn the_volumes_of_a_task_move_and_stay_together() {
     cluster.control(0).create_service(request).await.unwrap();
     home.run(1).await;
     let _other = two.ready(&cluster.managers[0]).await;
-    eventually("a ready node", async || {
-        (cluster.node(0, "worker-2").await.state == "ready").then_some(())
-    })
-    .await;
     let request = |volume: &str, node: &str| control::MoveVolumeRequest {
         volume: volume.into(),
         node: node.into(),
@@ -142,10 +134,6 @@ async fn no_task_is_stopped_for_a_move_that_it_cannot_follow() {
     let request = control::CreateServiceRequest { spec: Some(wanted), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
     home.run(1).await;
-    eventually("a ready node", async || {
-        (cluster.node(0, "worker-2").await.state == "ready").then_some(())
-    })
-    .await;
     let request = control::MoveVolumeRequest {
         volume: "data".into(),
         node: "worker-2".into(),
@@ -168,10 +156,6 @@ async fn nodes_say_what_their_data_takes() {
     let mut one = cluster.worker("worker-1").await;
     one.has_images = true;
     let mut home = one.ready(&cluster.managers[0]).await;
-    eventually("a ready node", async || {
-        (cluster.node(0, "worker-1").await.state == "ready").then_some(())
-    })
-    .await;
     // Made by the same command, it has the same id.
     let mut wanted = with_volume();
     let mounts = &mut wanted.task.as_mut().unwrap().container.as_mut().unwrap().mounts;

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster_identity::TlsIdentity;
-use cluster_pb::control::v1::ExecRequest;
+use cluster_identity::{Context, TlsIdentity};
+use cluster_pb::control::v1::control_client::ControlClient;
+use cluster_pb::control::v1::{ExecRequest, GetNodeRequest};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
 use cluster_pb::dispatcher::v1::manager_message::Item as Heard;
@@ -16,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::{Manager, channel, hang_timeout};
+use super::{Manager, channel, eventually, hang_timeout};
 
 pub struct Worker {
     pub id: String,
@@ -92,10 +93,21 @@ impl Worker {
         }
     }
 
-    /// Opens a session and waits for its first full sets.
+    /// Opens a session, and waits for its first full sets and for the node to be `ready`. The manager sends the sets
+    /// before it has stored that state.
     pub async fn ready(&self, manager: &Manager) -> Session {
         let mut session = self.open(manager).await;
         session.until("the full sets", |known| known.full && known.endpoints.is_some()).await;
+        eventually("the node to be ready", async || {
+            // The manager renews this file, so it works even after the test's own certificate has expired.
+            let path = manager.data.with_file_name("manager-1").join("admin.json");
+            let admin = TlsIdentity::new(Context::load(&path).ok()?.identity().ok()?).ok()?;
+            let request = GetNodeRequest { node: self.id.clone(), stale: false };
+            let mut control = ControlClient::new(channel(&manager.address, &admin));
+            let node = control.get_node(request).await.ok()?.into_inner().node?;
+            (node.state == "ready").then_some(())
+        })
+        .await;
         session
     }
 }
