@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cluster_network::Endpoints;
 use cluster_network::mesh::Limits;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Barrier, Semaphore};
@@ -48,6 +49,9 @@ async fn the_end_of_one_direction_leaves_the_other_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_hundred_connections_at_once_lose_no_byte() {
+    // All ends of all connections are in this process, and need more than a login shell's limit of 1,024 files.
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
     let limits = Limits {
         connect_timeout: Duration::from_secs(60),
         handshake_timeout: Duration::from_secs(60),
