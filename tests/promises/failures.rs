@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use cluster_identity::Context;
+use cluster_tests::wait;
 use cluster_wire::{Code, Failure};
 use tonic::Status;
 
@@ -48,7 +49,9 @@ pub fn lines(source: &Source) -> Lines {
 /// Exit code, and what was said on stderr.
 fn ended(source: &Source, context: &Path, words: &str) -> (i32, String) {
     let mut command = Command::new(source.programs.join("clusterctl"));
-    command.arg("--context-file").arg(context).args(["--timeout", "1s"]).args(words.split(' '));
+    // The first answer must arrive within this time. Errors that are retried then take all of it.
+    let timeout = format!("{}s", 3 * wait::slowdown());
+    command.arg("--context-file").arg(context).args(["--timeout", &timeout]).args(words.split(' '));
     let output = command.env_clear().output().expect("clusterctl runs");
     let code = output.status.code().expect("an exit code");
     (code, String::from_utf8_lossy(&output.stderr).into_owned())

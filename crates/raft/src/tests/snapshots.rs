@@ -32,7 +32,9 @@ async fn managers_go_on_without_room_for_a_snapshot_and_write_it_later() {
     let unfinished = |disk: &SimDisk| {
         disk.paths().iter().any(|path| path.extension().is_some_and(|kind| kind == "tmp"))
     };
-    assert!(!disks.iter().any(unfinished), "an unfinished file takes room");
+    // Each retry has such a file for a moment.
+    let none = || (!disks.iter().any(unfinished)).then_some(());
+    within(hang_timeout(), none).await.expect("an unfinished file takes room");
     group.managers[1].node().propose(write(2000)).await.expect("the log has room");
 
     disks.iter().for_each(SimDisk::recover);
