@@ -29,8 +29,11 @@ async fn managers_go_on_without_room_for_a_snapshot_and_write_it_later() {
     let all = || (failures().len() == 3).then(failures);
     let said = within(hang_timeout(), all).await.expect("all say that it failed");
     assert!(said.iter().all(|reason| reason.contains("No space left")), "{said:?}");
+    // A failed write of the small file `heard` leaves an empty file, which the next write replaces.
     let unfinished = |disk: &SimDisk| {
-        disk.paths().iter().any(|path| path.extension().is_some_and(|kind| kind == "tmp"))
+        disk.paths().iter().any(|path| {
+            path.extension().is_some_and(|kind| kind == "tmp") && !path.ends_with("heard.tmp")
+        })
     };
     // Each retry has such a file for a moment.
     let none = || (!disks.iter().any(unfinished)).then_some(());
