@@ -35,7 +35,7 @@ async fn managers_go_on_without_room_for_a_snapshot_and_write_it_later() {
             path.extension().is_some_and(|kind| kind == "tmp") && !path.ends_with("heard.tmp")
         })
     };
-    // Each retry has such a file for a moment.
+    // Each retry of the snapshot creates a temporary file and removes it again.
     let none = || (!disks.iter().any(unfinished)).then_some(());
     within(hang_timeout(), none).await.expect("an unfinished file takes room");
     group.managers[1].node().propose(write(2000)).await.expect("the log has room");

@@ -93,8 +93,8 @@ impl Worker {
         }
     }
 
-    /// Opens a session, and waits for its first full sets and for the node to be `ready`. The manager sends the sets
-    /// before it has stored that state.
+    /// Opens a session, and waits until it has all assignments and endpoints and the node is `ready`. The manager sends
+    /// those before it has stored the node's state.
     pub async fn ready(&self, manager: &Manager) -> Session {
         let mut session = self.open(manager).await;
         session.until("the full sets", |known| known.full && known.endpoints.is_some()).await;
