@@ -101,6 +101,10 @@ pub struct Limits {
     pub patience: Duration,
     /// How long a health check may take to say what it finds of a program that has begun.
     pub check: Duration,
+    /// How long a started task of a rollout may stay not ready. The rollout usually fails before that.
+    pub rollout_start: Duration,
+    /// How long to wait for a job. `None` waits until it ends.
+    pub job: Option<Duration>,
     /// How long all replicas must stay running before that is believed: a program that cannot
     /// work mostly ends within moments.
     pub settle: Duration,
@@ -312,7 +316,23 @@ impl Tracker {
             _ if self.mode == Mode::GlobalJob && self.wanted == 0 => {
                 self.settled(self.all_running_since.unwrap_or(now), now)
             }
-            _ => self.patience(now),
+            _ => self.unfinished_job(now),
+        }
+    }
+
+    fn unfinished_job(&self, now: Instant) -> ProgressVerdict {
+        let verdict = self.patience(now);
+        let deadline = self.limits.job.and_then(|limit| self.began.checked_add(limit));
+        let (ProgressVerdict::Waiting { until }, Some(deadline)) = (&verdict, deadline) else {
+            return verdict;
+        };
+        if now < deadline {
+            return ProgressVerdict::Waiting {
+                until: Some(until.map_or(deadline, |it| it.min(deadline))),
+            };
+        }
+        ProgressVerdict::Stuck {
+            reason: "the job has not finished within --wait-timeout".to_owned(),
         }
     }
 
@@ -389,6 +409,9 @@ impl Tracker {
             Some((number, slot)) => {
                 if slot.is_checked {
                     patience = patience.max(self.limits.check);
+                }
+                if slot.is_checked && self.moving.is_active() {
+                    patience = patience.max(self.limits.rollout_start);
                 }
                 if slot.awaits_listener {
                     patience = patience.max(LISTENING_MAX);

@@ -3,6 +3,8 @@ use super::*;
 const LIMITS: Limits = Limits {
     patience: Duration::from_secs(60),
     check: Duration::ZERO,
+    rollout_start: Duration::ZERO,
+    job: None,
     settle: Duration::from_millis(100),
     may_end: false,
     only_started: false,

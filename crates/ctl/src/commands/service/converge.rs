@@ -27,6 +27,9 @@ use crate::text::{moment, until};
 /// How long managers may be out of reach, in one go, before the wait is given up.
 pub const BLIND_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// This exceeds the default progress deadline, so that the command reports the outcome of the rollout.
+const ROLLOUT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Waiting")]
@@ -39,9 +42,10 @@ pub struct Patience {
     #[arg(long, short)]
     quiet: bool,
 
-    /// Stop waiting when a task makes no progress for this long, for example while it is pending
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
-    wait_timeout: Duration,
+    /// Stop waiting when a task makes no progress for this long, for example while it is pending [default: 60s, but an
+    /// update waits for tasks that are starting]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    wait_timeout: Option<Duration>,
 
     /// How long new tasks must stay up before the service counts as running; longer after a failure
     #[arg(
@@ -61,6 +65,13 @@ pub struct Patience {
     /// How long the service's health check may take to say what it finds.
     #[arg(skip)]
     check: Duration,
+
+    /// How long to wait for a job. `None` waits until it ends.
+    #[arg(skip)]
+    job_timeout: Option<Duration>,
+
+    #[arg(skip)]
+    never_limits_jobs: bool,
 }
 
 impl Patience {
@@ -69,7 +80,12 @@ impl Patience {
     }
 
     pub fn wait_timeout(&self) -> Duration {
-        self.wait_timeout
+        self.wait_timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT)
+    }
+
+    /// For callers that pass on a `--wait-timeout` which the user has not chosen for jobs.
+    pub fn without_job_timeout(self) -> Self {
+        Self { never_limits_jobs: true, ..self }
     }
 
     pub fn is_detached(&self) -> bool {
@@ -78,7 +94,9 @@ impl Patience {
 
     /// For what others wait for: it counts as soon as it runs, also for those who wait for nothing else.
     pub fn for_dependency(&self, only_started: bool) -> Self {
-        Self { detach: false, settle: Duration::ZERO, only_started, ..self.clone() }
+        // The default timeout does not apply to a running job, because a migration may take hours.
+        let job_timeout = self.wait_timeout.filter(|_| !self.never_limits_jobs);
+        Self { detach: false, settle: Duration::ZERO, only_started, job_timeout, ..self.clone() }
     }
 
     /// Of a program that has begun it waits for what its health check says, which may take this long.
@@ -233,7 +251,9 @@ async fn follow(
     patience: &Patience,
 ) -> Result<WatchOutcome, Error> {
     let limits = Limits {
-        patience: patience.wait_timeout,
+        patience: patience.wait_timeout(),
+        rollout_start: patience.wait_timeout.unwrap_or(ROLLOUT_START_TIMEOUT),
+        job: patience.job_timeout,
         check: patience.check,
         settle: patience.settle,
         may_end: goal.may_end,
@@ -369,7 +389,7 @@ async fn ways_on(goal: &Goal, error: &Error, client: &mut Client) -> String {
         return known.clone();
     }
     // Only what has begun has logs.
-    let has_begun = tasks.is_empty() || tasks.iter().any(|task| task.started_at_ms > 0);
+    let has_begun = tasks.is_empty() || tasks.iter().any(last_lines::has_started);
     match (error.exit, has_begun) {
         (Exit::TimedOut, _) => format!(
             "the service stays and the managers keep trying; see `clusterctl service ps {name}`"

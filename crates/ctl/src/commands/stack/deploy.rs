@@ -68,7 +68,7 @@ pub struct Args {
     dry_run: DryRun,
 
     #[command(flatten)]
-    patience: Patience,
+    pub(super) patience: Patience,
 }
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {

@@ -42,7 +42,8 @@ pub async fn check(stack: &mut Stack, present: &Present, client: &mut Client) ->
 }
 
 pub async fn deploy(words: &[String], invocation: &mut Invocation) -> Result<(), Error> {
-    let line = DeployLine::try_parse_from(words).map_err(misspelled)?;
+    let mut line = DeployLine::try_parse_from(words).map_err(misspelled)?;
+    line.args.patience = line.args.patience.without_job_timeout();
     Box::pin(super::deploy::run(&line.args, invocation)).await
 }
 

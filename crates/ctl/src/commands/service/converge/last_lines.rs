@@ -45,9 +45,15 @@ async fn read(service: &str, client: &mut Client) -> Option<Vec<control::LogLine
     Some(lines)
 }
 
+/// Whether the task's program ran. A task that never passed its probes has no start time.
+pub(super) fn has_started(task: &pb::Task) -> bool {
+    task.started_at_ms > 0
+        || ["starting", "failed", "complete"].contains(&task.observed_state.as_str())
+}
+
 fn speaker(tasks: &[pb::Task]) -> Option<&pb::Task> {
     let newest = tasks.iter().map(|task| task.revision).max()?;
-    let spoke = tasks.iter().filter(|task| task.revision == newest && task.started_at_ms > 0);
+    let spoke = tasks.iter().filter(|task| task.revision == newest && has_started(task));
     // One that failed has more to say than others that run.
     spoke.max_by_key(|task| {
         (["failed", "complete"].contains(&task.observed_state.as_str()), task.started_at_ms)

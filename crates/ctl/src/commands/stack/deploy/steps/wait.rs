@@ -160,6 +160,10 @@ impl Deploy<'_> {
                 invocation
                     .printer
                     .say(&format!("warning: service {} runs, but is {why}", goal.name));
+                invocation.printer.say(
+                    "hint: with `deploy: {update_config: {failure_action: pause}}`, a failing health check stops the task \
+                     and fails the deploy",
+                );
             }
         }
         let is_routed = |member: &&StackService| {
