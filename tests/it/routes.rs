@@ -4,6 +4,7 @@
 //! Each scenario shares one lab between its checks. Times are printed; only generous bounds on them are asserted.
 
 mod acme;
+mod bad_releases;
 mod hooks;
 mod load;
 mod pebble;

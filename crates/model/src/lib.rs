@@ -27,6 +27,7 @@ pub mod network;
 pub mod node;
 pub mod queue;
 pub mod registry;
+pub mod rollout_gate;
 pub mod scraping;
 pub mod secrets;
 pub mod security;

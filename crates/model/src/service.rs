@@ -183,6 +183,24 @@ impl Service {
         }
         self.events.push(Event { at_ms, text: text.into() });
     }
+
+    /// The rollout's message for users. After an automatic rollback, this is the cause of the update's failure. The stored
+    /// message loses the cause when the rollback completes, so it is taken from the service's history.
+    pub fn rollout_message(&self) -> &str {
+        let Some(rollout) = &self.rollout else { return "" };
+        let is_automatic = rollout.kind == RolloutKind::Rollback && self.previous.is_none();
+        if !is_automatic || !rollout.state.is_over() {
+            return &rollout.message;
+        }
+        let prefix = Self::rollback_note(rollout.to, "");
+        let cause = self.events.iter().rev().find_map(|event| event.text.strip_prefix(&prefix));
+        cause.unwrap_or(&rollout.message)
+    }
+
+    /// The entry in the history for an automatic rollback.
+    pub(crate) fn rollback_note(revision: u32, cause: &str) -> String {
+        format!("rolled back to revision {revision}: {cause}")
+    }
 }
 
 /// Something that happened to a service, in words for people.

@@ -2,6 +2,7 @@
 //!
 //! Managers write `desired`, agents' reports write `status`; both only move forward.
 
+pub mod condition;
 mod stored;
 
 use std::fmt;

@@ -33,6 +33,8 @@ pub const KNOWS_REPLACEMENTS: u32 = 8;
 pub const REMOVES_ASIDES: u32 = 8;
 /// From this one on workers back up several volumes at one moment, and open a repository before tasks are stopped.
 pub const KNOWS_BACKUP_SETS: u32 = 8;
+/// From this one on workers enforce rollout gates, and keep the conditions of a task that they stop.
+pub const KNOWS_ROLLOUT_GATES: u32 = 8;
 
 const LABEL: &str = "cluster.understands";
 /// Where the worker has a router for its tasks: the largest packet that its machine sends to others.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::{Desired, Observed, Service, StatusReport, Task};
 use cluster_pb::dispatcher::v1 as pb;
 
@@ -9,8 +10,8 @@ use crate::DecodeError;
 use crate::held::HeldTask;
 use crate::spec::{refuse, task_spec_to_pb};
 
-/// So begins what a worker says of a task, before its ports, until somebody in it takes connections.
-pub const NOTHING_LISTENS: &str = "nothing listens on port ";
+pub use cluster_model::task::condition::NOTHING_LISTENS;
+
 /// Longest text of a report that is kept.
 const TEXT_MAX: usize = 512;
 
@@ -42,7 +43,34 @@ pub fn assignment(
         stop_after_ms: held.stop_after_ms,
         addresses: Vec::new(),
         volumes: Vec::new(),
+        gate: None,
     }
+}
+
+pub fn gate_to_pb(gate: RolloutGate) -> pb::RolloutGate {
+    pb::RolloutGate {
+        requires_health: gate.requires_health,
+        routed_ports: gate.routed_ports.into_iter().map(u32::from).collect(),
+        published_ports: gate.published_ports.into_iter().map(u32::from).collect(),
+        timeout_ms: gate.timeout_ms,
+        idle_timeout_ms: gate.idle_timeout_ms,
+        monitor_ms: gate.monitor_ms,
+    }
+}
+
+pub fn gate_from_pb(gate: pb::RolloutGate) -> Result<RolloutGate, DecodeError> {
+    let ports = |field, ports: Vec<u32>| {
+        let ports: Result<_, _> = ports.into_iter().map(u16::try_from).collect();
+        ports.map_err(|error| refuse(field, error))
+    };
+    Ok(RolloutGate {
+        requires_health: gate.requires_health,
+        routed_ports: ports("gate.routed_ports", gate.routed_ports)?,
+        published_ports: ports("gate.published_ports", gate.published_ports)?,
+        timeout_ms: gate.timeout_ms,
+        idle_timeout_ms: gate.idle_timeout_ms,
+        monitor_ms: gate.monitor_ms,
+    })
 }
 
 pub fn report_from_pb(report: pb::TaskReport) -> Result<StatusReport, DecodeError> {

@@ -76,7 +76,7 @@ pub fn service_with(state: &State, service: &Service, counts: Counts) -> pb::Ser
         running,
         desired,
         outdated,
-        rollout: service.rollout.as_ref().map(rollout),
+        rollout: service.rollout.as_ref().map(|it| rollout(it, service.rollout_message())),
         previous: service.previous.unwrap_or(0),
         completed,
         run: mode.is_job().then(|| job_run(service.run)),
@@ -127,7 +127,7 @@ pub fn event(event: &Event) -> pb::Event {
     pb::Event { at_ms: event.at_ms, text: event.text.to_string() }
 }
 
-fn rollout(rollout: &Rollout) -> pb::Rollout {
+fn rollout(rollout: &Rollout, message: &str) -> pb::Rollout {
     pb::Rollout {
         kind: match rollout.kind {
             RolloutKind::Update => "update",
@@ -150,7 +150,7 @@ fn rollout(rollout: &Rollout) -> pb::Rollout {
         failures: rollout.failures,
         done: rollout.done,
         promoted: rollout.promoted,
-        message: rollout.message.to_string(),
+        message: message.to_owned(),
     }
 }
 
@@ -209,7 +209,12 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
         desired_state: task.desired.to_string(),
         observed_state: task.status.state.to_string(),
         observed_at_ms: task.status.at_ms,
-        message: text(&task.status.details.message),
+        // The message of a task that has exited is for rollout gates, not for users.
+        message: if task.status.details.exit_code.is_some() {
+            String::new()
+        } else {
+            text(&task.status.details.message)
+        },
         error: text(&task.status.details.error),
         reason: task.reason.to_string(),
         exit_code: task.status.details.exit_code,

@@ -18,10 +18,11 @@ use std::sync::Arc;
 
 use cluster_daemon::chain;
 use cluster_model::mutants::{Mutant, is};
+use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::{Desired, ServiceId, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::DecodeError;
-use cluster_wire::dispatch::desired_from_str;
+use cluster_wire::dispatch::{desired_from_str, gate_from_pb};
 use cluster_wire::held::{self, HeldTask};
 use cluster_wire::spec::task_spec_from_pb;
 use serde::{Deserialize, Serialize};
@@ -79,6 +80,7 @@ pub struct Assignment {
     pub addresses: Vec<(String, Ipv4Addr)>,
     /// Volumes that are objects; others are folders of the node.
     pub volumes: Vec<GivenVolume>,
+    pub gate: Option<RolloutGate>,
     /// Shared by the tasks of a revision; written down once (see [`store`]).
     pub spec: Arc<TaskSpec>,
 }
@@ -286,6 +288,7 @@ impl Intake {
             stop_after_ms: message.stop_after_ms,
             addresses,
             volumes,
+            gate: message.gate.map(gate_from_pb).transpose().map_err(decode)?,
             spec,
         }))
     }

@@ -84,6 +84,7 @@ fn assignments_read_and_write_as_ever() {
         target_ports: vec![80, 8080],
         generic: vec![("gpu".into(), vec!["a".into()])],
         stop_after_ms: 30_000,
+        gate: None,
         addresses: Vec::new(),
         volumes: Vec::new(),
         spec: spec.clone(),
@@ -130,6 +131,7 @@ fn records_of_tasks_read_and_write_as_ever() {
         ready: Some(false),
         doom: Some("the probe failed".into()),
         cut_off: true,
+        passed_gate: false,
         ended: Some(ended),
         ..Record::default()
     };

@@ -138,6 +138,7 @@ mod tests {
                 target_ports: Vec::new(),
                 generic: Vec::new(),
                 stop_after_ms: 0,
+                gate: None,
                 addresses: Vec::new(),
                 volumes: Vec::new(),
                 spec: Arc::new(spec.clone()),

@@ -9,6 +9,7 @@
 
 pub mod container;
 pub mod ending;
+mod gate_timer;
 pub mod machine;
 pub mod names;
 pub mod options;

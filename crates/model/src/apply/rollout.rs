@@ -143,7 +143,7 @@ impl Step<'_> {
             return false;
         }
         let mut back = service.clone();
-        back.note(at_ms, format!("rolled back to revision {from}: {message}"));
+        back.note(at_ms, Service::rollback_note(from, message));
         if back.task_spec(from).is_some_and(|spec| self.state.uses_btrfs(spec)) {
             let command = format!("clusterctl service rollback --with-data {}", back.spec.name);
             back.note(at_ms, format!("its data stays as it is; `{command}` takes that back too"));

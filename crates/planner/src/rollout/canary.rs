@@ -53,7 +53,7 @@ pub(super) fn look(view: &StageView<'_>, survey: &Survey<'_>) -> Canaries {
         };
         let monitor_ms = view.service.update_policy().monitor_ms;
         until_ms =
-            until_ms.max(due(view.now_ms, task.status.started_at_ms, monitor_ms).unwrap_or(0));
+            until_ms.max(due(view.now_ms, survey.ready_since(task), monitor_ms).unwrap_or(0));
         good += 1;
     }
     if good < wanted(view, survey) {

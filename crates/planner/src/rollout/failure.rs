@@ -68,5 +68,9 @@ fn speaks_against(view: &StageView<'_>, task: &Task) -> bool {
     // Both times are of the agent's clock.
     let ran_ms = status.at_ms.saturating_sub(status.started_at_ms);
     let soon = status.started_at_ms == 0 || ran_ms < view.service.update_policy().monitor_ms;
-    ended && soon && task.revision == rollout.to && task.created_at_ms >= rollout.started_at_ms
+    // Only the worker knows when a task that ran before it was ready began its monitor time.
+    ended
+        && (soon || task.failed_gate())
+        && task.revision == rollout.to
+        && task.created_at_ms >= rollout.started_at_ms
 }

@@ -8,12 +8,12 @@ mod failing;
 
 use std::sync::Arc;
 
+use cluster_model::Rollout;
 use cluster_model::service::{RolloutKind, RolloutState};
 use cluster_model::spec::FailureAction;
-use cluster_model::{Rollout, Task};
 
 use super::canary::{self, Canaries};
-use super::survey::{SlotStanding, Survey};
+use super::survey::Survey;
 use crate::now::due;
 use crate::slots::{StageView, Steps};
 
@@ -44,9 +44,8 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let survey = view.survey();
     let failed = u32::try_from(survey.failed().count()).unwrap_or(u32::MAX);
     rollout.failures = rollout.failures.max(failed);
-    let done = done(view, survey, read);
-    if done > rollout.done {
-        rollout.done = done;
+    if survey.done > rollout.done {
+        rollout.done = survey.done;
         rollout.progress_at_ms = view.now_ms;
     }
     let policy = view.service.update_policy();
@@ -97,18 +96,6 @@ fn give_up(view: &StageView<'_>, mut rollout: Rollout, why: String, steps: &mut 
         pause(view, &mut rollout, why);
         write(view, rollout, steps);
     }
-}
-
-/// Slots that run the new revision. A rollback finds some that always did.
-fn done(view: &StageView<'_>, survey: &Survey<'_>, rollout: &Rollout) -> u32 {
-    let new = |task: &Task| match rollout.kind {
-        RolloutKind::Update => true,
-        RolloutKind::Rollback => task.created_at_ms >= rollout.started_at_ms,
-    };
-    let counts = |standing: &&SlotStanding<'_>| {
-        standing.new_task(view).is_some_and(|task| task.serves() && new(task))
-    };
-    u32::try_from(survey.slots.iter().filter(counts).count()).unwrap_or(u32::MAX)
 }
 
 fn verdict(
@@ -172,7 +159,7 @@ fn completion(view: &StageView<'_>, survey: &Survey<'_>) -> Completion {
         match standing.current {
             Some(task) if task.serves() => {
                 let monitor_ms = view.service.update_policy().monitor_ms;
-                let due_ms = due(view.now_ms, task.status.started_at_ms, monitor_ms);
+                let due_ms = due(view.now_ms, survey.ready_since(task), monitor_ms);
                 until_ms = until_ms.max(due_ms.unwrap_or(0));
             }
             Some(_) if standing.failure.is_none() && !standing.waits_for_room() => {

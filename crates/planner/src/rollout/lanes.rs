@@ -44,7 +44,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     }
     let mut next: Vec<(&Task, &SlotStanding<'_>)> =
         waiting.into_iter().filter_map(|standing| Some((standing.lead?, standing))).collect();
-    next.sort_unstable_by_key(|(lead, _)| (view.is_live(lead), lead.slot));
+    next.sort_unstable_by_key(|(lead, _)| (view.is_live(lead), lead.serves(), lead.slot));
     let free = free_lanes(view, survey, !next.is_empty(), steps);
     for (lead, standing) in next.into_iter().take(free) {
         if !steps.take_room() {
@@ -109,7 +109,7 @@ fn lane(view: &StageView<'_>, survey: &Survey<'_>, standing: &SlotStanding<'_>) 
         |begun_ms, span_ms| due(view.now_ms, begun_ms, span_ms).map_or(Lane::Free, Lane::Until);
     match (standing.current, standing.failure) {
         (Some(task), _) if task.serves() => {
-            until(task.status.started_at_ms, delay_ms.max(survey.settle_ms))
+            until(survey.ready_since(task), delay_ms.max(survey.settle_ms))
         }
         // Moved anew after a pause: what failed before does not speak for it.
         (Some(task), Some(_)) if task.fills_slot() && task.restarts == 0 => Lane::Taken,

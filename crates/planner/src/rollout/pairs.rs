@@ -109,8 +109,8 @@ fn fate(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
     }
     if new.serves() && !canary {
         let settle_ms = view.survey().settle_ms;
-        let settled =
-            due(view.now_ms, new.status.started_at_ms, settle_ms).filter(|_| view.is_live(old));
+        let settled = due(view.now_ms, view.survey().ready_since(new), settle_ms)
+            .filter(|_| view.is_live(old));
         return settled.map_or(Fate::HandOver, Fate::WaitUntil);
     }
     if !view.is_live(new) && !wants_beside(view, slot, old) {

@@ -1,6 +1,6 @@
 //! Where each slot stands between two revisions.
 
-use cluster_model::{Reason, Task};
+use cluster_model::{Reason, Rollout, RolloutKind, Task, TaskId};
 
 use super::failure::Failure;
 use crate::now::due;
@@ -16,6 +16,10 @@ pub(crate) struct Survey<'a> {
     pub slots: Vec<SlotStanding<'a>>,
     /// A task must have run so long before its slot makes way for the next.
     pub settle_ms: u64,
+    /// The number of slots that serve with a task of the rollout.
+    pub done: u32,
+    /// The task of the rollout that became ready last, and the time at which the leader saw that.
+    last_ready: Option<(TaskId, u64)>,
 }
 
 pub(crate) struct SlotStanding<'a> {
@@ -42,16 +46,40 @@ impl<'a> Survey<'a> {
             // Where the node takes nothing new at present, nothing can move.
             .filter(|standing| !(standing.outdated && global::frozen(view, &standing.slot)))
             .collect();
-        let failed = slots.iter().any(|standing| standing.failure.is_some());
+        let mut survey = Self { slots, settle_ms: 0, done: 0, last_ready: None };
+        if let Some(rollout) = super::unfinished(view) {
+            survey.count_progress(view, rollout);
+        }
         let monitor_ms = view.service.update_policy().monitor_ms;
-        let settle_ms = if failed {
+        survey.settle_ms = if survey.failed().next().is_some() {
             monitor_ms.min(PROVEN_AFTER_FAILURE_MS)
         } else {
             let settle_ms = monitor_ms.min(PROVEN_MS);
-            let mut tasks = slots.iter().flat_map(|standing| standing.slot.tasks());
-            if tasks.any(|task| has_run(view, task, settle_ms)) { 0 } else { settle_ms }
+            let mut tasks = survey.slots.iter().flat_map(|standing| standing.slot.tasks());
+            if tasks.any(|task| has_run(view, &survey, task, settle_ms)) { 0 } else { settle_ms }
         };
-        Self { slots, settle_ms }
+        survey
+    }
+
+    fn count_progress(&mut self, view: &StageView<'_>, rollout: &Rollout) {
+        let is_recent = |task: &Task| task.created_at_ms >= rollout.started_at_ms;
+        // A rollback finds some slots that always ran its revision.
+        let counts = |task: &&Task| {
+            task.serves() && (rollout.kind == RolloutKind::Update || is_recent(task))
+        };
+        let serving =
+            self.slots.iter().filter_map(|standing| standing.new_task(view)).filter(counts);
+        self.done = u32::try_from(serving.clone().count()).unwrap_or(u32::MAX);
+        let at_ms = if self.done > rollout.done { view.now_ms } else { rollout.progress_at_ms };
+        let last = serving.filter(|task| is_recent(task)).max_by_key(|task| task.version);
+        self.last_ready = last.map(|task| (task.id, at_ms));
+    }
+
+    /// The time from which delays and the monitor time of a serving task count. A task may run long before it is ready,
+    /// and the state records that moment only for the latest one, as the rollout's progress.
+    pub fn ready_since(&self, task: &Task) -> u64 {
+        let last = self.last_ready.filter(|(id, _)| *id == task.id);
+        last.map_or(0, |(_, at_ms)| at_ms).max(task.status.started_at_ms)
     }
 
     pub fn failed(&self) -> impl Iterator<Item = &Failure<'a>> {
@@ -131,12 +159,12 @@ pub(super) fn worth_keeping(view: &StageView<'_>, task: &Task) -> bool {
 }
 
 /// A task of the present revision that ran, or has been up, for so long.
-fn has_run(view: &StageView<'_>, task: &Task, span_ms: u64) -> bool {
+fn has_run(view: &StageView<'_>, survey: &Survey<'_>, task: &Task, span_ms: u64) -> bool {
     let status = &task.status;
     let long = if status.state.is_terminal() {
         status.at_ms.saturating_sub(status.started_at_ms) >= span_ms
     } else {
-        task.serves() && due(view.now_ms, status.started_at_ms, span_ms).is_none()
+        task.serves() && due(view.now_ms, survey.ready_since(task), span_ms).is_none()
     };
     long && status.started_at_ms > 0 && task.revision == view.service.revision
 }

@@ -15,6 +15,7 @@ mod explain;
 mod failing;
 mod faults;
 mod forecast;
+mod gates;
 mod global;
 mod holdings;
 mod jobs;

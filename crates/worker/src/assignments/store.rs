@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::{Desired, ServiceId, TaskId, TaskSpec};
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +61,8 @@ struct StoredTask {
     addresses: Vec<(String, Ipv4Addr)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     volumes: Vec<GivenVolume>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    gate: Option<RolloutGate>,
     /// Index into `specs`.
     spec: usize,
 }
@@ -88,6 +91,7 @@ pub fn save(path: &Path, table: &Table) -> Result<(), Error> {
             stop_after_ms: assignment.stop_after_ms,
             addresses: assignment.addresses.clone(),
             volumes: assignment.volumes.clone(),
+            gate: assignment.gate.clone(),
             spec,
         });
     }
@@ -131,6 +135,7 @@ pub fn load(path: &Path) -> Result<Table, Error> {
             stop_after_ms: task.stop_after_ms,
             addresses: task.addresses,
             volumes: task.volumes,
+            gate: task.gate,
             spec: spec.clone(),
         };
         tasks.insert(task.task, Arc::new(assignment));

@@ -23,6 +23,9 @@ pub struct Record {
     /// Once it was up: whether its probes let connections come. None before, and without probes.
     #[serde(default)]
     pub ready: Option<bool>,
+    /// The task has passed its rollout gate, so a restarted worker does not enforce it again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub passed_gate: bool,
     /// Why it is being ended here, whatever the managers want.
     #[serde(default)]
     pub doom: Option<String>,

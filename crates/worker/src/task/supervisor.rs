@@ -9,6 +9,7 @@
 
 mod docker_socket;
 mod ending;
+mod gate;
 mod listening;
 mod looking;
 mod preparing;
@@ -37,6 +38,7 @@ use crate::task::ending::Ending;
 use crate::task::machine::{self, Action, Container, Facts, Goal, Stopping};
 use crate::task::record::Record;
 use crate::volumes::claims::Claim;
+use gate::PendingGate;
 use listening::Awaited;
 use remarks::Remarks;
 
@@ -96,6 +98,11 @@ pub struct Supervisor {
     remarks: Option<Remarks>,
     /// Until somebody in the container listens.
     awaited: Option<Awaited>,
+    gate: Option<PendingGate>,
+    /// Until then, a crash counts against the task's rollout.
+    monitored_until: Option<Instant>,
+    /// The reason why the running task is not ready or is unhealthy.
+    readiness_message: Option<String>,
     /// Changes of readiness that this process reported.
     changes: u32,
     retry: Backoff,
@@ -150,6 +157,9 @@ impl Supervisor {
             is_healthy: None,
             remarks: None,
             awaited: None,
+            gate: None,
+            monitored_until: None,
+            readiness_message: None,
             changes: 0,
             retry: Backoff::new(Duration::from_millis(100), Duration::from_secs(5)),
         };
@@ -289,28 +299,11 @@ impl Supervisor {
             }
         };
         let look_at = self.remarks.as_ref().filter(|_| lives).map(|remarks| remarks.at);
-        let look = async {
-            match look_at {
-                Some(at) => tokio::time::sleep_until(at).await,
-                None => std::future::pending().await,
-            }
-        };
         let listen_at = self.awaited.filter(|_| lives).map(|awaited| awaited.at);
-        let listen = async {
-            match listen_at {
-                Some(at) => tokio::time::sleep_until(at).await,
-                None => std::future::pending().await,
-            }
-        };
+        let gate_at = self.gate.as_ref().filter(|_| runs_on).map(|gate| gate.next_check);
         let alone = async {
             match owner {
                 Some(owner) => shared.shared_networks.gone(owner).await,
-                None => std::future::pending().await,
-            }
-        };
-        let over = async {
-            match deadline {
-                Some(deadline) => tokio::time::sleep_until(deadline).await,
                 None => std::future::pending().await,
             }
         };
@@ -324,11 +317,15 @@ impl Supervisor {
                 self.stands(standing, why).await;
                 true
             }
-            () = listen => {
+            () = sleep_until(gate_at) => {
+                self.check_gate().await;
+                true
+            }
+            () = sleep_until(listen_at) => {
                 self.look_for_listener().await;
                 true
             }
-            () = look => {
+            () = sleep_until(look_at) => {
                 self.look_for_remarks().await;
                 true
             }
@@ -342,7 +339,7 @@ impl Supervisor {
             }
             // Looked at before the next step.
             () = silent, if runs_on => true,
-            () = over => {
+            () = sleep_until(deadline) => {
                 self.facts.stopping = Stopping::Overdue;
                 self.deadline = None;
                 true
@@ -391,5 +388,13 @@ impl Supervisor {
             ..StatusReport::new(self.task, state, date_ms())
         };
         self.shared.outbox.put(report, urgency);
+    }
+}
+
+/// Never returns without a deadline.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }

@@ -6,6 +6,7 @@ mod backups;
 mod cli;
 mod containers;
 mod door;
+mod gates;
 mod ingress;
 mod lease;
 mod machine;

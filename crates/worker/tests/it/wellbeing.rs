@@ -14,25 +14,25 @@ use crate::machine::{probe, tcp};
 use crate::manager::{Manager, Session};
 use crate::site::{Site, container, id, task};
 
-async fn begin() -> (Manager, Site) {
+pub async fn begin() -> (Manager, Site) {
     let manager = Manager::start().await;
     let site = Site::new(&manager);
     (manager, site)
 }
 
-fn with(number: u64, edit: impl FnOnce(&mut types::TaskSpec)) -> pb::Assignment {
+pub fn with(number: u64, edit: impl FnOnce(&mut types::TaskSpec)) -> pb::Assignment {
     let mut task = task(number, "running");
     task.revision = u32::try_from(number).unwrap();
     edit(task.spec.as_mut().unwrap());
     task
 }
 
-fn check() -> types::Probe {
+pub fn check() -> types::Probe {
     let command = vec!["/check".to_owned()];
     probe(types::probe::Check::Exec(types::probe::Exec { command }))
 }
 
-async fn says(session: &mut Session, ready: bool) -> pb::TaskReport {
+pub async fn says(session: &mut Session, ready: bool) -> pb::TaskReport {
     loop {
         let report = session.recorded(&id(1), "running").await;
         if report.ready == ready {

@@ -71,6 +71,7 @@ impl Site {
             target_ports: Vec::new(),
             generic: Vec::new(),
             stop_after_ms: 0,
+            gate: None,
             addresses: Vec::new(),
             volumes: Vec::new(),
             spec: Arc::default(),

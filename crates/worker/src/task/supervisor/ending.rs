@@ -170,7 +170,8 @@ impl Supervisor {
         self.shared.shared_networks.withdraw(self.task);
         let full = ending.is_failure() && disk::is_full(self.node.data.root());
         let ending = if full { ending.on_full_disk() } else { ending };
-        let report = ending.report(self.task, at_ms);
+        let mut report = ending.report(self.task, at_ms);
+        report.message = self.final_message(report.state).map(Into::into);
         tracing::info!(
             state = %report.state, error = report.error.as_deref(), exit_code = report.exit_code,
             "task ended"

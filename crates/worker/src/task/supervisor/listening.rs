@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use cluster_model::Observed;
 use cluster_wire::dispatch::NOTHING_LISTENS;
 use tokio::time::Instant;
 
 use super::Supervisor;
-use crate::report::Urgency;
 use crate::task::container::EXPOSED_LABEL;
 
 /// Most programs listen within the first of these checks, and that short wait is not reported.
@@ -36,7 +34,7 @@ impl Supervisor {
         for pause in FIRST_LOOKS {
             tokio::time::sleep(pause).await;
             if self.is_heard().await {
-                return self.report(Observed::Running, Urgency::Now);
+                return self.become_ready(None).await;
             }
         }
         let ports: Vec<String> = self.awaited_ports().iter().map(u16::to_string).collect();
@@ -49,10 +47,11 @@ impl Supervisor {
     pub(super) async fn look_for_listener(&mut self) {
         let Some(awaited) = self.awaited.take() else { return };
         if self.is_heard().await {
-            self.report_ready(true, None);
+            self.become_ready(None).await;
         } else if Instant::now() >= awaited.until {
-            // Connections come from now on, and fail: what was said of that stays.
-            self.report_ready(true, self.remark());
+            // Connections come from now on and fail, so the report names the closed port.
+            self.update_remark().await;
+            self.become_ready(None).await;
         } else {
             self.awaited = Some(Awaited { at: Instant::now() + LOOK_PERIOD, ..awaited });
         }
@@ -60,13 +59,32 @@ impl Supervisor {
 
     /// On one of the ports, or there is none that anybody would connect to.
     async fn is_heard(&self) -> bool {
-        let ports = self.awaited_ports();
-        for port in &ports {
-            if self.node.parts.network.unheard(self.id.as_str(), &[*port]).await.is_empty() {
-                return true;
-            }
+        self.all_closed(&self.awaited_ports()).await.is_none()
+    }
+
+    /// Describes the first of these ports if the task listens on none of them.
+    pub(super) async fn all_closed(&self, ports: &[u16]) -> Option<String> {
+        let mut first = None;
+        for port in ports {
+            let closed = self.first_closed(&[*port]).await?;
+            first.get_or_insert(closed);
         }
-        ports.is_empty()
+        first
+    }
+
+    /// Describes the first of these ports on which the task does not listen.
+    pub(super) async fn first_closed(&self, ports: &[u16]) -> Option<String> {
+        // To list sockets the kernel walks a table for the whole machine, which takes milliseconds.
+        if ports.is_empty() {
+            return None;
+        }
+        let closed = self.node.parts.network.unheard(self.id.as_str(), ports).await;
+        Some(closed).filter(|closed| !closed.is_empty())
+    }
+
+    /// Replaces 0 by the default port.
+    pub(super) fn resolve_port(&self, port: u16) -> u16 {
+        if port == 0 { self.default_port() } else { port }
     }
 
     /// What the service publishes, else what the image names.

@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
-use cluster_daemon::date_ms;
+use cluster_model::Observed;
 use cluster_model::spec::Protocol;
-use cluster_model::{Observed, StatusReport};
 use cluster_runtime::Stats;
 use tokio::time::Instant;
 
 use super::Supervisor;
-use crate::report::Urgency;
 use crate::task::container::UNKNOWN_SIGNAL_LABEL;
 
 /// Most programs listen by then.
@@ -53,13 +51,6 @@ impl Supervisor {
         said.filter(|said| !said.is_empty())
     }
 
-    /// Another report without a message replaces the remark, so one that still holds is made again.
-    pub(super) fn forget_remark(&mut self) {
-        if let Some(remarks) = &mut self.remarks {
-            remarks.said.clear();
-        }
-    }
-
     /// Ports of the container that others are sent to.
     pub(super) fn published(&self) -> Vec<u16> {
         let Some(assignment) = &self.assignment else { return Vec::new() };
@@ -67,7 +58,7 @@ impl Supervisor {
         let streams =
             assignment.spec.host_ports.iter().filter(|port| port.protocol == Protocol::Tcp);
         let of_host = streams.map(|port| port.target);
-        let resolve = |port: &u16| if *port == 0 { self.default_port() } else { *port };
+        let resolve = |port: &u16| self.resolve_port(*port);
         assignment.target_ports.iter().map(resolve).chain(of_host).collect()
     }
 
@@ -76,13 +67,22 @@ impl Supervisor {
     }
 
     pub(super) async fn look_for_remarks(&mut self) {
+        // A task that is being stopped closes its ports, which is no fault.
+        if !self.runs_on() {
+            self.remarks.iter_mut().for_each(|it| it.at = Instant::now() + LOOK_AT_QUIET);
+            return;
+        }
+        let before = self.remark();
+        self.update_remark().await;
+        if self.reported == Observed::Running && self.remark() != before {
+            self.report_running(self.record.ready.unwrap_or(true));
+        }
+    }
+
+    pub(super) async fn update_remark(&mut self) {
         let Some(mut remarks) = self.remarks.take() else { return };
         let ports = remarks.ports.insert(self.published());
-        // To list sockets the kernel walks a table for the whole machine, which takes milliseconds.
-        let unheard = match ports.is_empty() {
-            true => String::new(),
-            false => self.node.parts.network.unheard(self.id.as_str(), ports).await,
-        };
+        let closed = self.first_closed(ports).await;
         let stats = self.stats().await;
         let signal = self.labels.get(UNKNOWN_SIGNAL_LABEL).map(|signal| {
             format!(
@@ -91,27 +91,17 @@ impl Supervisor {
         });
         let told = [
             signal,
-            Some(unheard).filter(|unheard| !unheard.is_empty()),
+            closed,
             stats.as_ref().and_then(|stats| memory(stats.oom_kills)),
             stats.as_ref().and_then(|stats| zombies(stats.zombies)),
         ];
-        let told = told.into_iter().flatten().collect::<Vec<_>>().join("; ");
-        if self.reported == Observed::Running && told != remarks.said {
-            let message = (!told.is_empty()).then(|| told.clone().into());
-            let readiness = self.next_change();
-            let ready = self.record.ready.unwrap_or(true);
-            let report = StatusReport::new(self.task, Observed::Running, date_ms());
-            self.shared
-                .outbox
-                .put(StatusReport { message, ready, readiness, ..report }, Urgency::Now);
-            remarks.said = told;
-        }
+        remarks.said = told.into_iter().flatten().collect::<Vec<_>>().join("; ");
         let often = !remarks.said.is_empty() || self.has_memory_limit();
         remarks.at = Instant::now() + if often { LOOK_AGAIN } else { LOOK_AT_QUIET };
         self.remarks = Some(remarks);
     }
 
-    async fn stats(&self) -> Option<Stats> {
+    pub(super) async fn stats(&self) -> Option<Stats> {
         let stats = self.node.parts.runtime.stats(Some(&self.id));
         let stats = self.node.health.watch(format!("stats of {}", self.id), stats).await;
         // One that ended meanwhile says more itself.

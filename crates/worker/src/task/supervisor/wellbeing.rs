@@ -1,6 +1,8 @@
 //! While it runs: probes, and what they make of the task.
 
 use cluster_daemon::date_ms;
+use cluster_model::task::UNHEALTHY;
+use cluster_model::task::condition::{NOT_HEALTHY_YET, NOT_READY};
 use cluster_model::{Observed, StatusReport};
 
 use super::Supervisor;
@@ -8,20 +10,17 @@ use crate::probe::{Machine, Patient, Plan, Probing, Standing};
 use crate::report::Urgency;
 use crate::task::machine::{Container, Stopping};
 
-const UNHEALTHY: &str = "unhealthy";
-/// Of a task that goes on whatever its health check says.
-const NOT_YET: &str = "not healthy yet";
-
 impl Supervisor {
     pub(super) async fn watch_start(&mut self) {
         self.expect_remarks();
         let plan = self.plan();
+        let is_gated = self.begin_gate(!plan.is_empty());
         if plan.is_empty() {
-            return self.await_listener().await;
+            return if is_gated { self.check_gate().await } else { self.await_listener().await };
         }
         if self.keeps_unhealthy() {
             // Others find it from now on, and may be what it needs to become healthy.
-            self.report_ready(false, Some(NOT_YET.to_owned()));
+            self.report_ready(false, Some(NOT_HEALTHY_YET.to_owned()));
         }
         self.begin_probing(Machine::new(plan, 0), 0);
     }
@@ -30,18 +29,24 @@ impl Supervisor {
     pub(super) fn watch_adopted(&mut self, started_unix_ms: Option<u64>) {
         self.expect_remarks();
         let plan = self.plan();
+        let is_gated = self.begin_gate(!plan.is_empty());
         if plan.is_empty() {
-            return self.report(Observed::Running, Urgency::Now);
+            if !is_gated {
+                // The previous process may have reported the task as not ready.
+                self.pass_gate();
+                self.report_ready(true, None);
+            }
+            return;
         }
         let age_ms = started_unix_ms.map_or(0, |started| date_ms().saturating_sub(started));
-        let machine = match self.record.ready {
+        let machine = match self.record.ready.filter(|_| !is_gated) {
             Some(ready) => {
                 self.report_ready(ready, None);
                 Machine::adopted(plan, age_ms, ready)
             }
             None => {
                 match self.keeps_unhealthy() {
-                    true => self.report_ready(false, Some(NOT_YET.to_owned())),
+                    true => self.report_ready(false, Some(NOT_HEALTHY_YET.to_owned())),
                     false => self.report(Observed::Starting, Urgency::Passing),
                 }
                 Machine::new(plan, age_ms)
@@ -74,10 +79,22 @@ impl Supervisor {
 
     pub(super) async fn stands(&mut self, standing: Standing, why: Option<String>) {
         self.is_healthy = Some(standing == Standing::Ready);
+        let keeps_unhealthy = self.keeps_unhealthy();
+        if let Some(gate) = &mut self.gate {
+            gate.probe_result = match &standing {
+                Standing::Ready => Some(Ok(())),
+                Standing::GivenUp(why) => Some(Err(why.clone())),
+                Standing::NotReady(why) if keeps_unhealthy => Some(Err(why.clone())),
+                Standing::Starting | Standing::NotReady(_) | Standing::Unhealthy(_) => None,
+            };
+            if gate.probe_result.is_some() {
+                return self.check_gate().await;
+            }
+        }
         match standing {
-            Standing::Starting if self.keeps_unhealthy() => {
+            Standing::Starting if keeps_unhealthy => {
                 if let Some(why) = why {
-                    self.report_ready(false, Some(format!("{NOT_YET}: {why}")));
+                    self.report_ready(false, Some(format!("{NOT_HEALTHY_YET}: {why}")));
                 }
             }
             Standing::Starting => {
@@ -89,19 +106,13 @@ impl Supervisor {
                     );
                 }
             }
-            Standing::Ready => {
-                self.report_ready(true, None);
-                self.write_record().await;
-            }
+            Standing::Ready => self.become_ready(None).await,
             Standing::NotReady(why) => {
                 tracing::info!(reason = why, "not ready: no new connections");
-                self.report_ready(false, Some(format!("not ready: {why}")));
+                self.report_ready(false, Some(format!("{NOT_READY}: {why}")));
                 self.write_record().await;
             }
-            Standing::GivenUp(why) => {
-                self.report_ready(true, Some(format!("{UNHEALTHY}: {why}")));
-                self.write_record().await;
-            }
+            Standing::GivenUp(why) => self.become_ready(Some(format!("{UNHEALTHY}: {why}"))).await,
             Standing::Unhealthy(why) => {
                 let why = format!("{UNHEALTHY}: {why}");
                 // Out of the balancers before it stops answering.
@@ -124,15 +135,40 @@ impl Supervisor {
         self.node.parts.balancers.close_host(self.id.as_str()).await;
     }
 
-    pub(super) fn report_ready(&mut self, ready: bool, message: Option<String>) {
-        if message.is_none() {
-            self.forget_remark();
+    /// Lets connections come. The message is for a task that is unhealthy nevertheless.
+    pub(super) async fn become_ready(&mut self, message: Option<String>) {
+        // A port that was closed during the start is probably open now.
+        if self.remark().is_some() {
+            self.update_remark().await;
         }
-        let readiness = self.next_change();
+        self.pass_gate();
+        self.report_ready(true, message);
+        if self.probing.is_some() || self.record.passed_gate {
+            self.write_record().await;
+        }
+    }
+
+    pub(super) fn report_ready(&mut self, ready: bool, message: Option<String>) {
         self.record.ready = Some(ready);
+        self.readiness_message = message;
+        self.report_running(ready);
+    }
+
+    /// The readiness message and the remark. The former comes first, because conditions are recognized by their prefix.
+    pub(super) fn running_message(&self) -> Option<String> {
+        match (self.readiness_message.clone(), self.remark()) {
+            (Some(message), Some(remark)) if !message.ends_with(&remark) => {
+                Some(format!("{message}; {remark}"))
+            }
+            (message, remark) => message.or(remark),
+        }
+    }
+
+    pub(super) fn report_running(&mut self, ready: bool) {
+        let readiness = self.next_change();
         self.reported = Observed::Running;
         let report = StatusReport {
-            message: message.map(Into::into),
+            message: self.running_message().map(Into::into),
             ready,
             readiness,
             ..StatusReport::new(self.task, Observed::Running, date_ms())

@@ -187,7 +187,7 @@ fn judge(service: Option<&Service>, revision: u32) -> Option<Result<(), Refused>
     let failed = |what: &str| {
         Some(Err(Refused(
             StatusCode::INTERNAL_SERVER_ERROR,
-            format!("{what}: {}", rollout.message),
+            format!("{what}: {}", service.rollout_message()),
         )))
     };
     match rollout.state {

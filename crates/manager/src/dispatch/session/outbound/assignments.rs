@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::secrets::template;
 use cluster_model::{Desired, Service, State, Task, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
@@ -108,6 +109,7 @@ impl Outbound<'_> {
         }
         assignment.addresses = networks::addresses(state, task);
         assignment.volumes = volumes::of_task(state, task);
+        assignment.gate = RolloutGate::for_task(state, service, task).map(wire::gate_to_pb);
         self.sent.insert(task.id, held);
         Some(assignment)
     }

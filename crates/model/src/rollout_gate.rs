@@ -1,0 +1,86 @@
+//! Rollout gates: a new task must work as well as the tasks that it replaces.
+//!
+//! Outside rollouts, workers are lenient. A task counts as ready after a timeout even if it listens on no port, and with
+//! `keep_unhealthy` even if its health check fails, because many images have unused ports and broken checks. Once the
+//! previous revision has shown that a port or a check works, that lenience would let a bad release replace every replica.
+//!
+//! Managers derive the gate from the state and send it with the assignment. The worker keeps the task not ready until it
+//! passes, and stops it as failed if it does not. The rollout's failure action then applies as it does after a crash.
+//! Workers before 0.4.0 ignore gates.
+
+use serde::{Deserialize, Serialize};
+
+use crate::spec::{FailureAction, Protocol, UpdatePolicy};
+use crate::understanding::KNOWS_ROLLOUT_GATES;
+use crate::{Observed, Service, State, Task};
+
+/// The default of [`RolloutGate::idle_timeout_ms`].
+const IDLE_TIMEOUT_MS: u64 = 90_000;
+/// The number of tasks of other slots that are examined. Replicas are alike, and a service may have thousands.
+const SAMPLE_SIZE: usize = 16;
+
+/// The requirements that a new task must meet before it is ready.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutGate {
+    /// The health check must pass, even if the spec keeps unhealthy tasks.
+    pub requires_health: bool,
+    /// The task must listen on each of these ports. 0 stands for the image's default port.
+    pub routed_ports: Vec<u16>,
+    /// The task must listen on at least one of these ports, if there are any.
+    pub published_ports: Vec<u16>,
+    /// The task fails if it has not passed this long after its start.
+    pub timeout_ms: Option<u64>,
+    /// The task fails earlier if it uses almost no CPU for this long, because it is then no longer starting.
+    pub idle_timeout_ms: Option<u64>,
+    /// A crash within this time after the task became ready counts against the rollout.
+    pub monitor_ms: u64,
+}
+
+impl RolloutGate {
+    /// Returns `None` unless the task is a new one of an unfinished rollout that stops for failures.
+    pub fn for_task(state: &State, service: &Service, task: &Task) -> Option<Self> {
+        let rollout = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over())?;
+        let policy = service.update_policy();
+        let is_new = task.revision == rollout.to && task.fills_slot() && !task.serves();
+        if !is_new || policy.failure_action == FailureAction::Continue {
+            return None;
+        }
+        let is_old = |old: &&Task| {
+            let is_replaced = old.revision == rollout.from || task.extras.beside == Some(old.id);
+            is_replaced && old.revision != rollout.to && has_known_conditions(state, old)
+        };
+        let sample = state.tasks_of_service(service.id).take(SAMPLE_SIZE);
+        let old: Vec<&Task> =
+            state.tasks_of_slot(service.id, task.slot).chain(sample).filter(is_old).collect();
+        // Conditions of stopped tasks do not cover ports that were added later, so the latest report decides.
+        let was_open = |port: &u16| {
+            let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
+            let latest = checked.max_by_key(|old| (old.is_up(), old.version));
+            latest.is_some_and(|old| old.open_ports().contains(*port))
+        };
+        let old_host_ports = service.task_spec(rollout.from).map_or(&[][..], |it| &it.host_ports);
+        let host_ports =
+            service.spec.task.host_ports.iter().filter(|it| old_host_ports.contains(it));
+        let published = service.ports.iter().map(|port| (port.protocol, port.target));
+        let published = published.chain(host_ports.map(|port| (port.protocol, port.target)));
+        let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
+        let has_default_deadline =
+            policy.progress_deadline_ms == UpdatePolicy::default().progress_deadline_ms;
+        Some(Self {
+            requires_health: old.iter().any(|old| old.was_healthy()),
+            routed_ports: service.route_ports().into_iter().filter(was_open).collect(),
+            published_ports: published.map(|(_, port)| port).filter(was_open).collect(),
+            timeout_ms: policy.progress_deadline_ms,
+            idle_timeout_ms: has_default_deadline.then_some(IDLE_TIMEOUT_MS),
+            monitor_ms: policy.monitor_ms,
+        })
+    }
+}
+
+/// Under `stop-first` the old task may be stopped already. Only newer workers repeat its conditions in the last report.
+fn has_known_conditions(state: &State, task: &Task) -> bool {
+    let node = task.node.and_then(|node| state.node(node));
+    let keeps_them = node.is_some_and(|it| it.description.understands() >= KNOWS_ROLLOUT_GATES);
+    let observed = task.status.state;
+    observed == Observed::Running || (observed == Observed::Shutdown && keeps_them)
+}

@@ -1,0 +1,124 @@
+//! Rollout gates: their requirements, and rollouts of tasks that run long before they are ready.
+
+use cluster_model::rollout_gate::RolloutGate;
+use cluster_model::spec::{FailureAction, Order, PortSpec, UpdatePolicy};
+use cluster_model::task::condition::FAILED_GATE;
+use cluster_model::{Command, Observed, RolloutState, ServiceId, StatusReport};
+
+use crate::world::{CRASH, UNREADY, World, spec};
+
+fn world(replicas: u32, update: UpdatePolicy) -> (World, ServiceId) {
+    let mut world = World::with_nodes(2);
+    let mut spec = spec("web", replicas);
+    spec.update = update;
+    spec.ports = vec![PortSpec::new(80, 80), PortSpec::new(443, 443)];
+    let web = world.create(1, spec);
+    world.settle();
+    world.advance(10_000);
+    (world, web)
+}
+
+/// Reports a state of the task in a slot. A running task is ready.
+fn report(world: &mut World, web: ServiceId, slot: u32, state: Observed, message: &str) {
+    let task = world.holder(web, slot);
+    let report = StatusReport {
+        message: Some(message.into()),
+        readiness: task.status.readiness + 1,
+        ..StatusReport::new(task.id, state, world.now_ms)
+    };
+    let reports = vec![(task.node.expect("a node"), report)];
+    world.apply(Command::RecordStatus { reports }).expect("recorded");
+}
+
+fn newest_gate(world: &World, web: ServiceId) -> Option<RolloutGate> {
+    let task = world.tasks(web).into_iter().max_by_key(|task| task.revision).expect("a task");
+    RolloutGate::for_task(&world.state, world.state.service(web).expect("the service"), task)
+}
+
+#[test]
+fn a_gate_requires_only_the_checks_and_ports_that_worked_before() {
+    let closed = "port 443 is published, but nothing listens on it in the container";
+    for (message, requires_health, ports) in [
+        (String::new(), true, vec![80, 443]),
+        ("unhealthy: exit code 1".into(), false, vec![80, 443]),
+        ("not healthy yet".into(), false, vec![]),
+        (closed.into(), true, vec![]),
+        (format!("unhealthy: (x); {closed} (its programs listen on 22, 80)"), false, vec![80]),
+    ] {
+        let (mut world, web) = world(1, UpdatePolicy::default());
+        report(&mut world, web, 1, Observed::Running, &message);
+        world.set_image(web, UNREADY);
+        world.plan();
+        let gate = newest_gate(&world, web).expect("a gate");
+        assert_eq!(
+            (gate.requires_health, gate.published_ports),
+            (requires_health, ports),
+            "{message}"
+        );
+    }
+}
+
+#[test]
+fn a_second_bad_release_is_compared_with_the_last_good_one() {
+    let (mut world, web) = world(1, UpdatePolicy::default());
+    world.set_image(web, UNREADY);
+    world.live(1_000);
+    world.update(web, |spec| spec.task.force_update += 1);
+    world.live(1_000);
+    assert!(newest_gate(&world, web).expect("a gate").requires_health);
+    world.update(web, |spec| spec.update.failure_action = FailureAction::Continue);
+    assert_eq!(newest_gate(&world, web), None);
+}
+
+#[test]
+fn a_task_that_fails_its_gate_after_the_monitor_time_pauses_the_rollout() {
+    let (mut world, web) = world(2, UpdatePolicy::default());
+    world.set_image(web, UNREADY);
+    world.live(20_000);
+    assert_eq!(world.serving(web, 1), 1);
+    report(&mut world, web, 1, Observed::Failed, FAILED_GATE);
+    world.live(1_000);
+    assert_eq!((world.rollout(web).state, world.serving(web, 1)), (RolloutState::Paused, 2));
+}
+
+#[test]
+fn the_delay_and_the_monitor_time_begin_when_a_task_is_ready() {
+    let (mut world, web) = world(2, UpdatePolicy { delay_ms: 3_000, ..UpdatePolicy::default() });
+    world.set_image(web, UNREADY);
+    world.live(20_000);
+    report(&mut world, web, 1, Observed::Running, "");
+    world.live(2_500);
+    assert_eq!(world.holder(web, 2).revision, 1);
+    world.live(20_000);
+    report(&mut world, web, 2, Observed::Running, "");
+    world.live(4_500);
+    assert_eq!(world.rollout(web).state, RolloutState::Running);
+    world.live(1_000);
+    assert_eq!(world.rollout(web).state, RolloutState::Completed);
+}
+
+#[test]
+fn an_update_replaces_a_task_that_is_not_ready_before_one_that_serves() {
+    let (mut world, web) = world(2, UpdatePolicy::default());
+    world.set_image(web, UNREADY);
+    world.live(1_000);
+    report(&mut world, web, 1, Observed::Running, "");
+    world.live(3_000);
+    world.update(web, |spec| spec.task.force_update += 1);
+    world.live(3_000);
+    assert_eq!((world.holder(web, 1).revision, world.holder(web, 2).revision), (2, 3));
+}
+
+#[test]
+fn a_completed_automatic_rollback_names_its_cause() {
+    for order in [Order::StartFirst, Order::StopFirst] {
+        let failure_action = FailureAction::Rollback;
+        let (mut world, web) =
+            world(2, UpdatePolicy { order, failure_action, ..UpdatePolicy::default() });
+        world.set_image(web, CRASH);
+        world.settle_through_waits();
+        assert_eq!(world.rollout(web).state, RolloutState::Completed);
+        let message = world.state.service(web).expect("the service").rollout_message();
+        assert!(message.ends_with("of slot 1: exit code 1"), "{message}");
+    }
+}

@@ -1,0 +1,122 @@
+//! Enforces a task's [rollout gate](cluster_model::rollout_gate).
+//!
+//! The gate intercepts the moment at which the task would become ready. It never shortens the time that the probes allow.
+
+use std::time::Duration;
+
+use cluster_model::Observed;
+use cluster_model::rollout_gate::RolloutGate;
+use cluster_model::task::UNHEALTHY;
+use cluster_model::task::condition::{FAILED_GATE, NOT_READY};
+use tokio::time::Instant;
+
+use super::Supervisor;
+use crate::task::gate_timer::GateTimer;
+
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// Most programs listen within this time, and such a short wait is not reported.
+const REPORT_DELAY: Duration = Duration::from_millis(70);
+
+/// A gate that the task has not passed yet.
+pub(super) struct PendingGate {
+    gate: RolloutGate,
+    started: Instant,
+    timer: GateTimer,
+    /// `None` while the probes have no result. A task without probes has `Ok`.
+    pub probe_result: Option<Result<(), String>>,
+    pub next_check: Instant,
+}
+
+impl Supervisor {
+    fn unpassed_gate(&self) -> Option<&RolloutGate> {
+        self.assignment.as_ref()?.gate.as_ref().filter(|_| !self.record.passed_gate)
+    }
+
+    /// Starts to enforce the gate, and returns whether it requires anything of this task. After a restart of the worker,
+    /// the timeouts begin again.
+    pub(super) fn begin_gate(&mut self, has_probes: bool) -> bool {
+        let applies = |gate: &&RolloutGate| {
+            let has_ports = !gate.routed_ports.is_empty() || !gate.published_ports.is_empty();
+            has_ports || (gate.requires_health && has_probes)
+        };
+        self.gate = self.unpassed_gate().filter(applies).map(|gate| PendingGate {
+            gate: gate.clone(),
+            started: Instant::now(),
+            timer: GateTimer::default(),
+            probe_result: (!has_probes).then_some(Ok(())),
+            next_check: Instant::now(),
+        });
+        self.gate.is_some()
+    }
+
+    pub(super) async fn check_gate(&mut self) {
+        let Some(mut pending) = self.gate.take() else { return };
+        let age = pending.started.elapsed();
+        if pending.timer.needs_sample(age) {
+            let cpu_time = self.stats().await.map(|it| Duration::from_nanos(it.cpu_usage_nanos));
+            pending.timer.sample(age, cpu_time);
+        }
+        pending.next_check = Instant::now() + (age / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+        let Some(result) = &pending.probe_result else {
+            self.gate = Some(pending);
+            return;
+        };
+        let unhealthy = result.as_ref().err().map(|why| format!("{UNHEALTHY}: {why}"));
+        let required = unhealthy.clone().filter(|_| pending.gate.requires_health);
+        let causes: Vec<String> =
+            required.into_iter().chain(self.closed_port(&pending.gate).await).collect();
+        if causes.is_empty() {
+            return self.become_ready(unhealthy).await;
+        }
+        let cause = causes.join("; ");
+        if pending.timer.has_expired(&pending.gate, age) {
+            let error = format!(
+                "{cause}; stopped after {} s (a health check's start period allows more time)",
+                age.as_secs()
+            );
+            self.gate = Some(pending);
+            return self.doom(error).await;
+        }
+        self.gate = Some(pending);
+        let message = Some(format!("{NOT_READY}: {cause}"));
+        if age >= REPORT_DELAY && message != self.readiness_message {
+            self.report_ready(false, message);
+        }
+    }
+
+    /// Describes a required port on which nothing listens. Ports that the service has dropped meanwhile are not required.
+    async fn closed_port(&self, gate: &RolloutGate) -> Option<String> {
+        let current = self.published();
+        let required = |ports: &[u16]| -> Vec<u16> {
+            let resolved = ports.iter().map(|port| self.resolve_port(*port));
+            resolved.filter(|port| current.contains(port)).collect()
+        };
+        if let Some(closed) = self.first_closed(&required(&gate.routed_ports)).await {
+            return Some(closed);
+        }
+        self.all_closed(&required(&gate.published_ports)).await
+    }
+
+    /// Starts the monitor time when the task becomes ready for the first time.
+    pub(super) fn pass_gate(&mut self) {
+        if let Some(gate) = self.unpassed_gate() {
+            self.monitored_until =
+                Instant::now().checked_add(Duration::from_millis(gate.monitor_ms));
+            self.record.passed_gate = true;
+        }
+    }
+
+    /// The message of the task's last report.
+    pub(super) fn final_message(&self, state: Observed) -> Option<String> {
+        let is_monitored = self.unpassed_gate().is_some()
+            || self.monitored_until.is_some_and(|until| Instant::now() < until);
+        match state {
+            // The managers derive the gate of the task's successor from it.
+            Observed::Shutdown => self.running_message(),
+            Observed::Failed if is_monitored => Some(FAILED_GATE.to_owned()),
+            Observed::Complete if self.gate.is_some() => Some(FAILED_GATE.to_owned()),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! A bad release fails its deploy and leaves the site answering. A slow release is waited for.
+
+use std::thread;
+
+use cluster_tests::cluster::SOON;
+use cluster_tests::{Cluster, Ran, image, until};
+
+use super::file;
+use super::visitor::Visitor;
+
+/// An ordinary Compose file: it has no `update_config`, so a failing health check stops no task by itself.
+const COMPOSE: &str = "\
+services:
+  migrate:
+    image: web:1
+    environment: {EXIT_AFTER_MS: 0}
+  app:
+    image: web:1
+    restart: unless-stopped
+    x-routes: ['STACK.test,port=80,tls=off']
+    depends_on: {migrate: {condition: service_completed_successfully}}
+    deploy: {replicas: 2}
+";
+const HEALTH_CHECK: &str =
+    "    healthcheck: {test: [CMD, /web, check], interval: 2s, retries: 3, start_interval: 1s}\n";
+
+struct Release {
+    stack: &'static str,
+    has_health_check: bool,
+    /// Compose keys that override those of the healthy release.
+    app: &'static str,
+    migrate: &'static str,
+    top_level: &'static str,
+    flags: &'static [&'static str],
+    exit_code: i32,
+    /// A part of the error message.
+    cause: &'static str,
+}
+
+const fn release(stack: &'static str, app: &'static str, cause: &'static str) -> Release {
+    Release {
+        stack,
+        has_health_check: false,
+        app,
+        migrate: "",
+        top_level: "",
+        flags: &[],
+        exit_code: 1,
+        cause,
+    }
+}
+
+const RELEASES: [Release; 12] = [
+    release(
+        "crash",
+        "environment: {EXIT_AFTER_MS: 0, EXIT_CODE: 3, START_DELAY_MS: 60000}",
+        "exited with code 3",
+    ),
+    release(
+        "late-crash",
+        "environment: {EXIT_AFTER_MS: 20000, EXIT_CODE: 4, START_DELAY_MS: 60000}",
+        "exited with code 4",
+    ),
+    Release {
+        has_health_check: true,
+        ..release("unhealthy", "environment: {UNHEALTHY: 1}", "unhealthy: /web")
+    },
+    release("wrong-port", "environment: {PORT: 3000}", "its programs listen on 3000"),
+    release("never-listens", "entrypoint: [/web, hang]", "nothing listens on it"),
+    release(
+        "memory",
+        "image: 'box:1', entrypoint: [/busybox, tail, /dev/zero], mem_limit: 16m, memswap_limit: 16m",
+        "out of memory",
+    ),
+    release("missing-image", "image: '127.0.0.1:1/missing:1'", "127.0.0.1:1"),
+    Release {
+        top_level: "secrets: {absent: {external: true}}",
+        ..release("missing-secret", "secrets: [absent]", "absent")
+    },
+    Release {
+        migrate: "environment: {EXIT_CODE: 5}",
+        ..release("failing-migration", "image: 'web:2'", "exited with code 5")
+    },
+    // Only the user knows how long a migration may take.
+    Release {
+        migrate: "entrypoint: [/web, hang]",
+        flags: &["--wait-timeout=30s"],
+        exit_code: 4,
+        ..release("hanging-migration", "image: 'web:2'", "the job has not finished")
+    },
+    Release { exit_code: 0, ..release("slow", SLOW, "") },
+    // The check fails long before the program has started.
+    Release { exit_code: 0, has_health_check: true, ..release("slow-checked", SLOW, "") },
+];
+const SLOW: &str = "image: 'web:2', environment: {START_DELAY_MS: 65000}";
+
+#[test]
+fn bad_releases_fail_and_slow_ones_succeed_while_the_site_answers() {
+    let cluster = Cluster::up("bad-releases", 1, 2);
+    image::load_busybox(cluster.lab());
+    // The longest waits take minutes, so all releases are deployed at the same time, each to its own stack.
+    thread::scope(|scope| {
+        for release in &RELEASES {
+            let named = thread::Builder::new().name(release.stack.to_owned());
+            named.spawn_scoped(scope, || release.check(&cluster)).expect("a thread");
+        }
+    });
+}
+
+impl Release {
+    fn check(&self, cluster: &Cluster) {
+        let Self { stack, app, migrate, top_level, .. } = self;
+        let health_check = if self.has_health_check { HEALTH_CHECK } else { "" };
+        let healthy = COMPOSE.replace("STACK", stack) + health_check;
+        let healthy = file(cluster, &format!("{stack}.yaml"), &healthy);
+        let deploy = ["stack", "deploy", stack, "-c", &healthy];
+        cluster.good(&deploy);
+
+        let changes = format!("services: {{app: {{{app}}}, migrate: {{{migrate}}}}}\n{top_level}");
+        let changes = file(cluster, &format!("{stack}-release.yaml"), &changes);
+        let (visitor, url) = (Visitor::of(cluster), format!("http://{stack}.test/version"));
+        visitor.awaits(200, &url);
+        let ran = under_load(&visitor, &url, || {
+            cluster.ctl(&[&deploy[..], &["-c", &changes], self.flags].concat())
+        });
+        let error = ran.stderr.lines().find(|line| line.starts_with("error")).unwrap_or_default();
+        println!("{stack}: exit code {}, {error}", ran.code);
+        assert!(ran.code == self.exit_code && error.contains(self.cause), "{ran:?}");
+
+        let revision = if self.exit_code == 0 { 2 } else { 1 };
+        until("both replicas are ready with the working release", SOON, || {
+            let tasks = cluster.json(&["service", "ps", &format!("{stack}_app")]);
+            let tasks = tasks.as_array().expect("a list");
+            let ready =
+                tasks.iter().filter(|task| task["ready"] == true && task["revision"] == revision);
+            if ready.count() == 2 { Ok(()) } else { Err(format!("{tasks:?}")) }
+        });
+        visitor.gets(200, &url, &[]);
+    }
+}
+
+/// Sends ten requests a second while `deploy` runs, and panics if one fails.
+fn under_load(visitor: &Visitor, url: &str, deploy: impl FnOnce() -> Ran + Send) -> Ran {
+    let (urls, report) = (format!("{url}?[1-20]"), "%{stderr}%{http_code}\n");
+    thread::scope(|scope| {
+        let deploy = scope.spawn(deploy);
+        while !deploy.is_finished() {
+            let curl = visitor.curl(&["--rate", "10/s", "-w", report, &urls]).output();
+            assert_eq!(Ran::from(curl.expect("curl runs")).stderr, "200\n".repeat(20));
+        }
+        deploy.join().expect("the deploy ends")
+    })
+}
