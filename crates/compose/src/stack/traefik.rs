@@ -16,6 +16,7 @@ mod overlap;
 mod proxy;
 mod routers;
 pub mod rule;
+mod unsupported;
 
 use cluster_pb::types::v1 as pb;
 
@@ -70,8 +71,10 @@ pub fn translate(whole: &Part<'_>, stack: &Stack, around: &Surroundings<'_>) -> 
     }
     let staying = staying(stack, around);
     let proxy = proxies.first().map(|service| Proxy::read(&service.member.spec));
+    let uses_routes = stack.services.iter().any(|member| !member.routing.routes.is_empty())
+        || around.services.iter().any(|service| service.routing.is_some());
     let obstacle = match (choice, &proxy) {
-        (Choice::Unsaid, Some(proxy)) => reason_to_keep(&proxies, proxy, around),
+        (Choice::Unsaid, Some(proxy)) => reason_to_keep(&proxies, proxy, around, uses_routes),
         _ => None,
     };
     if let Some(why) = obstacle.or_else(|| in_the_way(stack, &staying, around, choice)) {
@@ -99,15 +102,17 @@ pub fn translate(whole: &Part<'_>, stack: &Stack, around: &Surroundings<'_>) -> 
         translation.routes.push((service.member.key.clone(), route));
     }
     // Ports 80 and 443 cannot serve both.
-    let has_routes = !translation.routes.is_empty()
-        || stack.services.iter().any(|member| !member.routing.routes.is_empty())
-        || around.services.iter().any(|service| service.routing.is_some());
+    let has_routes = uses_routes || !translation.routes.is_empty();
     for service in proxies.iter().filter(|_| has_routes || choice == Choice::Replace) {
         translation.replaced.push(service.member.key.clone());
         translation.notices.push(service.part.notice(format!(
             "left out: workers serve routes and get certificates themselves; `{CHOICE}: keep` at the top of the file \
              runs it instead"
         )));
+        for setting in Proxy::read(&service.member.spec).unsupported {
+            let effect = format!("routes do not take over this setting: {setting}");
+            translation.notices.push(service.part.notice(effect));
+        }
     }
     translation
 }
@@ -128,18 +133,26 @@ fn reason_to_withhold(member: &StackService, around: &Surroundings<'_>) -> Optio
 }
 
 /// Why the file's own Traefik is not replaced unasked.
+///
+/// Unsupported settings are no reason while routes occupy ports 80 and 443. In particular, 0.3.0 replaced such a Traefik,
+/// and deploying the same file again must not remove the routes that serve the site.
 fn reason_to_keep(
     proxies: &[&Labelled<'_>],
     proxy: &Proxy,
     around: &Surroundings<'_>,
+    uses_routes: bool,
 ) -> Option<String> {
     let member = proxies.first()?.member;
     let why = if around.services.iter().any(|service| name_of(service) == member.spec.name) {
-        "already runs"
+        "already runs".to_owned()
     } else if proxies.len() > 1 {
-        "is one of several"
+        "is one of several".to_owned()
+    } else if let Some(why) = proxy.beyond_labels {
+        why.to_owned()
+    } else if uses_routes || proxy.unsupported.is_empty() {
+        return None;
     } else {
-        proxy.beyond_labels?
+        format!("uses {}", proxy.unsupported.join(" and "))
     };
     Some(format!(
         "the file's own Traefik, `{}`, {why}, so it stays; `{CHOICE}: replace` at the top of the file trades it for \

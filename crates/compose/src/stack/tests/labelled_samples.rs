@@ -24,7 +24,7 @@ const FILES: &[(&str, &[&str], &str)] = &[
     ("rabbitmq-swarm", &[], "not `HostRegexp`"),
     ("registry-selfhosted", &[], "middleware `chain-no-auth@file`"),
     ("thelounge", &["app irc.example.com,port=9000"], ""),
-    ("traefik-acme-dns", &["whoami whoami.example.com"], "services.traefik: left out"),
+    ("traefik-acme-dns", &[], ".acme.dnschallenge"),
     ("traefik-cloudflared-oauth", &[], "has settings outside the labels"),
     ("traefik-global-consul", &[], "is one of several"),
     ("traefik-golang", &[], "not `Path`"),

@@ -6,6 +6,7 @@ use cluster_model::spec::options::HOST_NETWORK;
 use cluster_pb::types::v1 as pb;
 
 use super::rule::arguments_of;
+use super::unsupported;
 use crate::stack::StackService;
 use crate::stack::routes::is_web_port;
 
@@ -17,6 +18,8 @@ const STATIC_FILES: [&str; 6] =
 pub struct Proxy {
     /// Why it may do more than the labels say, such as asking for a password.
     pub beyond_labels: Option<&'static str>,
+    /// Descriptions of the settings that routes do not take over.
+    pub unsupported: Vec<String>,
     /// By name; empty where the command line has none.
     pub entry_points: BTreeMap<String, EntryPoint>,
     /// Why no route may stand in for any router, even where the file says `replace`.
@@ -63,7 +66,9 @@ impl Proxy {
         let mut proxy = Self::default();
         let Some(container) = container(spec) else { return proxy };
         let mut defaults = "http".to_owned();
-        for (key, value) in settings(container) {
+        let settings = settings(container);
+        proxy.unsupported = unsupported::describe(&settings, spec);
+        for (key, value) in settings {
             let parts: Vec<&str> = key.split('.').collect();
             match parts[..] {
                 ["providers", "docker" | "swarm", ref rest @ ..] | ["docker", ref rest @ ..] => {

@@ -104,3 +104,65 @@ fn labels_give_way_to_what_the_cluster_has() {
     }
     assert_eq!(routes_of(&beside(&text, &[running("shop_old")], true, true)), ["web a.test"]);
 }
+
+fn with_flags(flags: &str) -> String {
+    FILE.replace("--providers.docker", &format!("--providers.docker, {flags}"))
+}
+
+/// Returns files whose Traefik has a setting that routes lack, each with a part of the expected notice.
+fn files_with_unsupported_settings() -> Vec<(String, &'static str)> {
+    let acme = |setting| with_flags(&format!("--certificatesresolvers.r.acme.{setting}"));
+    vec![
+        (acme("dnsChallenge.provider=hidden"), "`route cert`"),
+        (acme("caserver=hidden"), "--acme-directory"),
+        (acme("eab.hmacencoded=hidden"), "--acme-eab"),
+        (with_flags("--entrypoints.a.proxyprotocol.trustedips=10.0.0.1"), "proxyprotocol"),
+        (with_flags("--entrypoints.a.forwardedheaders.insecure"), "forwardedheaders"),
+        (with_flags("--future.flag=hidden"), "`--future.flag`"),
+        (FILE.replace("'80:80', '443:443'", "'443:80'"), "without port 80"),
+        (FILE.replace("'443:443'", "'8443:8443'"), "only ports 80 and 443"),
+        (FILE.replace("ports: ['80:80', '443:443']", "network_mode: host"), "b.address"),
+        (
+            with_flags("'--entrypoints=Name:c Address::81'").replace("443:443", "81:81"),
+            "`--entrypoints`",
+        ),
+    ]
+}
+
+#[test]
+fn traefik_with_an_unsupported_setting_stays() {
+    for (text, expected) in files_with_unsupported_settings() {
+        let stack = beside(&text, &[], false, true);
+        let notices = told(&stack);
+        assert_eq!((stack.services.len(), routes_of(&stack).len()), (2, 0), "{text}");
+        assert!(notices.contains(expected) && !notices.contains("hidden"), "{notices}");
+    }
+}
+
+#[test]
+fn redeploy_keeps_the_routes_that_replaced_a_traefik_with_unsupported_settings() {
+    for (text, expected) in files_with_unsupported_settings() {
+        let first = beside(&format!("x-own-traefik: replace\n{text}"), &[], false, true);
+        let StackService { mut spec, routing, .. } = first.services[0].clone();
+        spec.labels.remove(COMPOSE_RULES_LABEL);
+        assert_eq!(routing.routes.len(), 1);
+        let deployed =
+            [pb::Service { spec: Some(spec), routing: Some(routing), ..Default::default() }];
+        for prunes in [false, true] {
+            let again = beside(&text, &deployed, prunes, true);
+            assert_eq!((again.services.len(), routes_of(&again)), (1, routes_of(&first)));
+            assert!(told(&again).contains(expected), "{}", told(&again));
+        }
+    }
+}
+
+#[test]
+fn harmless_settings_do_not_keep_a_traefik() {
+    let text = with_flags(
+        "--api.insecure, --log.level=DEBUG, --accesslog, --certificatesresolvers.r.acme.tlschallenge, \
+         '--certificatesresolvers.r.acme.caserver=https://acme-v02.api.letsencrypt.org/directory', \
+         --entrypoints.a.forwardedheaders.insecure=false",
+    );
+    let stack = beside(&text, &[], false, true);
+    assert_eq!((stack.services.len(), routes_of(&stack).len()), (1, 1), "{}", told(&stack));
+}
