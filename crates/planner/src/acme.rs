@@ -12,7 +12,7 @@ mod status;
 mod waits;
 
 use cluster_model::ingress::Route;
-use cluster_model::ingress::certificates::{HostStep, Issuance, IssuanceStep};
+use cluster_model::ingress::certificates::{HostStep, Issuance, IssuanceStep, Revocation, Source};
 use cluster_model::{Node, NodeState, State};
 
 pub use due::{Issuer, Obstacle, is_due, issuer};
@@ -55,6 +55,16 @@ pub fn serving_nodes(state: &State) -> impl Iterator<Item = &Node> {
             && state.serves_routes(node)
             && !state.ingress_troubles().contains_key(&node.id)
     })
+}
+
+/// Returns the compromised certificates that no route serves any more.
+pub fn due_revocations(state: &State) -> impl Iterator<Item = &Revocation> {
+    let is_served = |revocation: &Revocation| {
+        let serving = state.certificates().serving(&revocation.host);
+        serving.is_some_and(|(_, certificate)| certificate.chain_pem == revocation.chain_pem)
+            && state.routes_of_host(&revocation.host).any(|(route, _)| route.is_https())
+    };
+    state.certificates().revocations().iter().map(|it| &**it).filter(move |it| !is_served(it))
 }
 
 pub fn plan(state: &State, memory: &Memory, now_ms: u64) -> Plan {
@@ -149,7 +159,7 @@ impl<'a> Pass<'a> {
     fn look_up(&mut self, host: &'a str, issuance: &Issuance) {
         let last_ms = self.memory.looked_up_ms(host);
         let at_ms = match (&issuance.dns, last_ms) {
-            (Some(dns), Some(last_ms)) => waits::next_look_up_ms(dns.since_ms, last_ms),
+            (Some(dns), Some(last_ms)) => waits::next_look_up_ms(self.state, dns.since_ms, last_ms),
             _ => 0,
         };
         if self.has_come(at_ms) && self.has_come(self.pause_ms()) {
@@ -181,7 +191,8 @@ impl<'a> Pass<'a> {
             if route.is_some_and(|(route, _)| issuer(state, route) != Issuer::Nobody) {
                 continue;
             }
-            let end_ms = issuance.certificate.as_ref().map_or(0, |it| it.not_after_ms);
+            let issued = issuance.certificate.as_ref().filter(|it| it.source != Source::Uploaded);
+            let end_ms = issued.map_or(0, |it| it.not_after_ms);
             let end_ms = end_ms.max(waits::retry_at_ms(issuance, self.settings, self.now_ms));
             if self.has_come(end_ms) {
                 self.clean(host, issuance, IssuanceStep::Forget);

@@ -11,6 +11,7 @@ mod key_change;
 mod look_up;
 mod order;
 mod renewal;
+mod revocation;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,11 @@ const AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 pub async fn run(context: Context) -> anyhow::Result<()> {
     let accounts = Arc::new(Accounts::default());
+    let issuing = issue(context.clone(), accounts.clone());
+    tokio::try_join!(issuing, Box::pin(revocation::run(&context, &accounts))).map(drop)
+}
+
+async fn issue(context: Context, accounts: Arc<Accounts>) -> anyhow::Result<()> {
     let mut feed = context.raft.feed();
     let (mut memory, mut last_ms) = (Memory::default(), 0);
     // Dropped with this loop, which ends the jobs.

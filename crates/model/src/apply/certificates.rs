@@ -1,5 +1,7 @@
 //! Certificates for the hosts of routes. Whatever workers have to follow raises the version of endpoints.
 
+mod replacement;
+
 use std::sync::Arc;
 
 use super::Step;
@@ -53,6 +55,13 @@ impl Step<'_> {
             CertificateChange::BeginCaRotation(next) => self.begin_route_ca_rotation(next)?,
             CertificateChange::FinishCaRotation { certificate_pem } => {
                 self.finish_route_ca_rotation(certificate_pem)?;
+            }
+            CertificateChange::RetireUpload { host, date_ms } => {
+                self.retire_upload(host, *date_ms)?
+            }
+            CertificateChange::ReplaceKey { host } => self.replace_route_key(host)?,
+            CertificateChange::RecordRevocation { id, outcome } => {
+                self.record_revocation(*id, outcome)
             }
         }
         Ok(Reply::Done)

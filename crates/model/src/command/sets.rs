@@ -105,7 +105,11 @@ impl Command {
             Command::ChangeUsers(_) => 5,
             Command::QueueChange { .. } | Command::WithdrawChanges { .. } => OF_QUEUES,
             Command::ChangeCertificates(
-                CertificateChange::BeginCaRotation(_) | CertificateChange::FinishCaRotation { .. },
+                CertificateChange::BeginCaRotation(_)
+                | CertificateChange::FinishCaRotation { .. }
+                | CertificateChange::RetireUpload { .. }
+                | CertificateChange::ReplaceKey { .. }
+                | CertificateChange::RecordRevocation { .. },
             ) => OF_0_4,
             Command::WriteRoutedService { .. }
             | Command::ChangeIngress(_)

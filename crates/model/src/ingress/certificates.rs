@@ -72,6 +72,32 @@ pub(crate) struct Issuers {
     /// The number of finished rotations of `ca`.
     #[serde(skip_serializing_if = "is_zero")]
     pub ca_generation: u32,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub revocations: Vec<Arc<Revocation>>,
+}
+
+/// An ordered certificate whose key is compromised. The leader revokes it once it is no longer served.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revocation {
+    /// The log index of the request.
+    pub id: u64,
+    pub host: String,
+    /// The ACME server that issued the certificate.
+    pub directory: String,
+    pub chain_pem: String,
+    pub not_after_ms: u64,
+    /// Why the revocation had to be postponed.
+    pub problem: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RevocationOutcome {
+    Revoked,
+    Expired,
+    /// The CA will not revoke the certificate, for this reason.
+    Refused(String),
+    /// The attempt failed for this reason, and will be repeated.
+    Postponed(String),
 }
 
 /// Signs for private names. No node trusts it.
@@ -112,6 +138,12 @@ pub enum CertificateChange {
     /// Replaces the internal CA by its successor, which must have this certificate. Hosts keep their certificates until
     /// the leader has issued new ones.
     FinishCaRotation { certificate_pem: String },
+    /// Removes an upload. Hosts that have no other valid certificate at `date_ms` keep serving it until one is issued.
+    RetireUpload { host: String, date_ms: u64 },
+    /// Acts as `Retry` with `new_key`, and also adds a [`Revocation`] of the host's ordered certificate.
+    ReplaceKey { host: String },
+    /// Records an attempt to revoke a certificate. An unknown `id` is ignored.
+    RecordRevocation { id: u64, outcome: RevocationOutcome },
 }
 
 impl Certificate {
@@ -180,9 +212,20 @@ impl Certificates {
         self.issuers.0.ca_generation
     }
 
-    /// Whether a rotation was ever begun. Releases before 0.4.0 would lose its fields.
-    pub(crate) fn has_rotated_ca(&self) -> bool {
-        self.next_ca().is_some() || self.ca_generation() > 0
+    /// The pending revocations, sorted by host.
+    pub fn revocations(&self) -> &[Arc<Revocation>] {
+        &self.issuers.0.revocations
+    }
+
+    pub fn revocations_of(&self, host: &str) -> &[Arc<Revocation>] {
+        let all = self.revocations();
+        let rest = &all[all.partition_point(|it| it.host.as_str() < host)..];
+        &rest[..rest.partition_point(|it| it.host == host)]
+    }
+
+    /// Whether a rotation was ever begun or a revocation is pending. Releases before 0.4.0 would lose these fields.
+    pub(crate) fn needs_tenth_format(&self) -> bool {
+        self.next_ca().is_some() || self.ca_generation() > 0 || !self.revocations().is_empty()
     }
 
     /// The accounts with all ACME servers, the most recently stored first.

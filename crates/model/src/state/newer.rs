@@ -142,7 +142,7 @@ impl State {
                 || part.uses_backup_sets()
                 || !part.former_backup_target.is_empty()
         };
-        if parts.any(needs_newest) || self.certificates().has_rotated_ca() {
+        if parts.any(needs_newest) || self.certificates().needs_tenth_format() {
             FORMAT
         } else if self.monitoring.is_some() {
             NINTH_FORMAT

@@ -50,6 +50,11 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> Status {
         Issuer::Acme if is_due(state, route, now_ms) => order_problem(state, host, now_ms),
         Issuer::Acme => None,
     };
+    let problem = problem.or_else(|| {
+        let pending = state.certificates().revocations_of(host);
+        let reason = pending.iter().find_map(|revocation| revocation.problem.as_ref())?;
+        Some(format!("the previous certificate is not revoked yet: {reason}"))
+    });
     Status {
         is_awaited: serving.is_none() && problem.is_none(),
         problem: problem.unwrap_or_default(),
@@ -62,7 +67,7 @@ fn order_problem(state: &State, host: &str, now_ms: u64) -> Option<String> {
     }
     let issuance = state.certificates().issuance(host)?;
     if let Some(dns) = &issuance.dns {
-        let wait = span(waits::next_look_up_ms(dns.since_ms, now_ms) - now_ms);
+        let wait = span(waits::next_look_up_ms(state, dns.since_ms, now_ms) - now_ms);
         return Some(format!("{}; next look-up in {wait}", dns.problem));
     }
     let settings = waits::digest(&state.ingress_settings().acme);

@@ -27,7 +27,7 @@ fn a_name_without_an_address_is_only_looked_up_and_written_once() {
     leader.live(10_000);
     assert_eq!(leader.problem(APP), "no name; next look-up in 20 s");
     leader.live(2 * HOUR - 10_000);
-    assert_eq!((leader.times(Job::LookUp).len(), leader.index), (120 + 12, index + 1));
+    assert_eq!((leader.times(Job::LookUp).len(), leader.index), (240, index + 1));
     leader.without_address.clear();
     leader.live(1);
     assert_eq!(leader.times(Job::Order), [2 * HOUR]);
@@ -191,6 +191,67 @@ fn orders_that_cannot_be_stored_are_begun_ever_more_rarely() {
         );
     }
     assert_eq!(rests, [1, 2, 4, 8, 16, 32, 64, 128, 256, 256, 256]);
+}
+
+#[test]
+fn look_ups_slow_down_after_an_hour_if_there_are_many_routes() {
+    let mut leader = with_app();
+    (2..102).for_each(|id| leader.route(id, &[format!("app-{id}.internal")]));
+    leader.without_address.insert(APP.into());
+    leader.live(2 * HOUR);
+    assert_eq!(leader.times(Job::LookUp).len(), 120 + 12);
+}
+
+fn upload_and_retire(leader: &mut Leader, host: &str, after_ms: u64) {
+    let certificate = Some(leader.certificate(Source::Uploaded));
+    leader.change(CertificateChange::Upload { host: host.into(), certificate });
+    leader.live(after_ms);
+    leader.change(CertificateChange::RetireUpload { host: host.into(), date_ms: leader.now_ms });
+}
+
+fn source(leader: &Leader, host: &str) -> Option<Source> {
+    leader.state.certificates().serving(host).map(|(_, it)| it.source.clone())
+}
+
+#[test]
+fn removed_upload_serves_only_hosts_that_wait_for_a_successor() {
+    const WILDCARD: &str = "*.example.com";
+    const NEW: &str = "new.example.com";
+    let mut leader = with_app();
+    leader.live(MINUTE);
+    let ordered = source(&leader, APP);
+    leader.refusal = Some(None);
+    leader.route(2, &[NEW, WILDCARD]);
+    upload_and_retire(&mut leader, WILDCARD, MINUTE);
+    leader.live(DAY);
+    let sources = [APP, NEW, WILDCARD].map(|host| source(&leader, host));
+    assert_eq!(sources, [ordered, Some(Source::Uploaded), None]);
+
+    leader.remove(2);
+    leader.live(2 * DAY);
+    assert_eq!(source(&leader, NEW), None);
+}
+
+#[test]
+fn expired_upload_is_removed_at_once() {
+    let mut leader = with_app();
+    upload_and_retire(&mut leader, APP, 91 * DAY);
+    assert_eq!(source(&leader, APP), None);
+}
+
+#[test]
+fn compromised_certificate_is_revoked_once_and_not_while_it_serves() {
+    let mut leader = with_app();
+    leader.live(MINUTE);
+    leader.refusal = Some(None);
+    for _ in 0..2 {
+        leader.change(CertificateChange::ReplaceKey { host: APP.into() });
+        leader.live(HOUR);
+        assert_eq!(acme::due_revocations(&leader.state).count(), 0);
+    }
+    leader.refusal = None;
+    leader.live(DAY);
+    assert_eq!(acme::due_revocations(&leader.state).count(), 1);
 }
 
 fn happen(leader: &mut Leader, event: u8, id: u64) {

@@ -29,7 +29,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", required_unless_present = "rm")]
     key: Option<PathBuf>,
 
-    /// Remove the uploaded certificate
+    /// Remove the uploaded certificate; it serves until the cluster has obtained another
     #[arg(long, conflicts_with_all = ["cert", "key"])]
     rm: bool,
 }

@@ -61,11 +61,12 @@ pub async fn set_route_certificate(
     }
     let state = context.read(false).await?.state;
     let mut response = pb::SetRouteCertificateResponse::default();
-    let mut certificate = None;
     if request.chain.is_empty() && request.key.is_empty() {
         if state.certificates().uploaded_for(&host).is_none_or(|(name, _)| name != host) {
             response.warnings.push(format!("no certificate was uploaded for {host}"));
-            return Ok(response);
+        } else {
+            response.warnings.extend(remove_upload(context, &host).await?);
+            tracing::info!(host, "uploaded certificate removed");
         }
     } else {
         let read = read_upload(&host, &request, context.clock.date_ms() / 1000)?;
@@ -80,14 +81,36 @@ pub async fn set_route_certificate(
         if !state.routes().any(|(route, _)| is_used(route)) {
             response.warnings.push(format!("no route with HTTPS uses {host} yet"));
         }
-        certificate = Some(route_ca::stored(read, Source::Uploaded));
+        let certificate = Some(route_ca::stored(read, Source::Uploaded));
+        response.certificate = certificate.as_ref().map(to_pb);
+        let change = CertificateChange::Upload { host: host.clone(), certificate };
+        context.propose(Command::ChangeCertificates(change)).await?;
+        tracing::info!(host, "certificate uploaded");
     }
-    response.certificate = certificate.as_ref().map(to_pb);
-    let removed = certificate.is_none();
-    let change = CertificateChange::Upload { host: host.clone(), certificate };
-    context.propose(Command::ChangeCertificates(change)).await?;
-    tracing::info!(host, removed, "uploaded certificate changed");
     Ok(response)
+}
+
+/// Returns a warning if the upload could not be kept for the hosts that need it.
+async fn remove_upload(context: &Context, host: &str) -> Result<Option<String>, Failure> {
+    let date_ms = context.clock.date_ms();
+    let retire = CertificateChange::RetireUpload { host: host.to_owned(), date_ms };
+    let remove = CertificateChange::Upload { host: host.to_owned(), certificate: None };
+    let warning = "the certificate was withdrawn at once, because a manager is older than 0.4.0";
+    Ok(propose_with_fallback(context, retire, remove).await?.then(|| warning.to_owned()))
+}
+
+/// Returns true if `fallback` was applied, because a manager is too old for `change`.
+async fn propose_with_fallback(
+    context: &Context,
+    change: CertificateChange,
+    fallback: CertificateChange,
+) -> Result<bool, Failure> {
+    match context.propose(Command::ChangeCertificates(change)).await {
+        Err(failure) if failure.code == Code::NotUnderstood => {
+            context.propose(Command::ChangeCertificates(fallback)).await.map(|_| true)
+        }
+        result => result.map(|_| false),
+    }
 }
 
 fn read_upload(
@@ -120,17 +143,26 @@ pub async fn retry_route_certificate(
         (Issuer::Internal | Issuer::Acme, _) => None,
         (Issuer::Impossible(_), _) => Some(acme::status(&state, route, date_ms).problem),
         (Issuer::Nobody, Some((name, _))) if route.is_https() => Some(format!(
-            "{host} has an uploaded certificate; replace or remove it with `clusterctl route cert \
-             '{name}'`"
+            "{host} has an uploaded certificate; after `clusterctl route cert --rm '{name}'` it \
+             serves until the cluster has obtained one"
         )),
         (Issuer::Nobody, _) => Some(format!("{host} is served without TLS")),
     };
     if let Some(refusal) = refusal {
         return Err(invalid("host", &refusal));
     }
-    if new_key || acme::is_due(&state, route, date_ms) {
-        let change = CertificateChange::Retry { host: host.clone(), new_key };
-        context.propose(Command::ChangeCertificates(change)).await?;
+    let retry = CertificateChange::Retry { host: host.clone(), new_key };
+    let serving = state.certificates().serving(&host);
+    if new_key && serving.is_some_and(|(_, it)| matches!(it.source, Source::Acme { .. })) {
+        let replace = CertificateChange::ReplaceKey { host: host.clone() };
+        if propose_with_fallback(context, replace, retry).await? {
+            tracing::warn!(
+                host,
+                "a manager is too old for revocations, so the certificate stays valid"
+            );
+        }
+    } else if new_key || acme::is_due(&state, route, date_ms) {
+        context.propose(Command::ChangeCertificates(retry)).await?;
     }
     Ok(pb::RetryRouteCertificateResponse {})
 }

@@ -71,6 +71,10 @@ impl Failure {
         self.kind() == "badNonce"
     }
 
+    pub fn is_already_revoked(&self) -> bool {
+        self.kind() == "alreadyRevoked"
+    }
+
     /// The CA has lost the account, or it was deactivated. Only the words tell that from other refusals.
     pub fn is_account_gone(&self) -> bool {
         let Self::Request(Error::Api(problem)) = self else { return false };

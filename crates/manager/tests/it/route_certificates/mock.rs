@@ -39,6 +39,8 @@ pub struct Books {
     pub key_changes: Vec<(Value, Value)>,
     /// Identifiers of the certificates that were asked about.
     pub questions: Vec<String>,
+    /// The payloads of accepted revocations.
+    pub revocations: Vec<Value>,
     /// By the order's place in `new_orders`.
     chains: Vec<(usize, String)>,
 }
@@ -115,10 +117,15 @@ impl Books {
                 "newAccount": format!("{base}/account"),
                 "newOrder": format!("{base}/new-order"),
                 "keyChange": format!("{base}/key-change"),
+                "revokeCert": format!("{base}/revoke"),
                 "renewalInfo": format!("{base}/renewal-info"),
                 "meta": { "profiles": { "classic": "", "shortlived": "" } },
             })
             .to_string()),
+            "revoke" => {
+                self.revocations.push(payload);
+                ok(String::new())
+            }
             "nonce" => ok(String::new()),
             "account" => {
                 self.contacts.push(payload["contact"].clone());

@@ -1,5 +1,6 @@
 //! Orders from a real ACME server.
 
+use cluster_identity::routes::RouteCa;
 use cluster_pb::control::v1 as pb;
 
 use super::pebble::{HMAC_KEY, KEY_ID, Options, Pebble};
@@ -124,4 +125,45 @@ async fn a_certificate_outlasts_its_route_and_is_replaced_for_a_reason_only() {
     let other = Pebble::serving(&site, Options::default()).await.unwrap();
     site.next_certificate(&third).await;
     assert_eq!(other.orders(), 1);
+}
+
+#[tokio::test]
+async fn removed_upload_serves_until_an_order_succeeds() {
+    let Some((site, _pebble)) = start(1, Options::default()).await else { return };
+    let now = cluster_identity::now_unix();
+    let own = RouteCa::create("company", now).unwrap().issue(APP, now).unwrap();
+    let removal = pb::SetRouteCertificateRequest { host: APP.into(), ..Default::default() };
+    let (chain, key) = (own.chain_pem.clone(), own.key_pem.expose().to_owned());
+    let upload = pb::SetRouteCertificateRequest { chain, key, ..removal.clone() };
+    site.control().set_route_certificate(upload).await.unwrap();
+    site.publish("web", &[APP]).await;
+    let uploaded = site.certificate(APP).await;
+
+    site.front.send_modify(|front| front.is_broken = true);
+    site.control().set_route_certificate(removal).await.unwrap();
+    site.problem(APP, "the CA's check failed").await;
+    assert_eq!(site.front.borrow().certificates.get(APP), Some(&uploaded));
+
+    site.front.send_modify(|front| front.is_broken = false);
+    site.retry(APP, false).await.unwrap();
+    site.next_certificate(&uploaded).await;
+    assert_eq!(site.status(APP).await.certificate.unwrap().source, "acme");
+}
+
+#[tokio::test]
+async fn compromised_certificate_is_revoked_after_its_successor_serves() {
+    let Some((mut site, pebble)) = start(3, Options::default()).await else { return };
+    site.publish("web", &[APP]).await;
+    let old = site.certificate(APP).await;
+    site.front.send_modify(|front| front.is_held = true);
+    site.retry(APP, true).await.unwrap();
+    let leader = eventually("the leader", async || site.cluster.leader(0).await).await;
+    site.cluster.managers[leader].kill();
+    site.front.send_modify(|front| front.is_held = false);
+
+    let new = site.next_certificate(&old).await;
+    let revoked =
+        async || Some(pebble.certificate_status(&old.chain)).filter(|it| it["Status"] == "Revoked");
+    assert_eq!(eventually("the revocation", revoked).await["Reason"], 1, "keyCompromise");
+    assert_eq!(pebble.certificate_status(&new.chain)["Status"], "Valid");
 }

@@ -25,6 +25,7 @@ pub struct Pebble {
     pub root: String,
     options: Options,
     address: String,
+    admin: String,
     dns: String,
     dir: TempDir,
     children: Vec<Child>,
@@ -39,9 +40,10 @@ impl Pebble {
         }
         let dir = tempfile::tempdir().unwrap();
         let [root, chain, key] = server_certificate();
-        let [address, dns, management] = [(); 3].map(|()| crate::harness::reserve_address());
+        let [address, dns, management, admin] = [(); 4].map(|()| crate::harness::reserve_address());
         let config = serde_json::json!({ "pebble": {
             "listenAddress": address,
+            "managementListenAddress": admin,
             "certificate": "chain",
             "privateKey": "key",
             "httpPort": site.port,
@@ -52,7 +54,8 @@ impl Pebble {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
         let directory = format!("https://{address}/dir");
-        let mut pebble = Self { directory, root, options, address, dns, dir, children: Vec::new() };
+        let mut pebble =
+            Self { directory, root, options, address, admin, dns, dir, children: Vec::new() };
         let mut names = Command::new("pebble-challtestsrv");
         names.args(["-dns01", &pebble.dns, "-management", &management]);
         names.args(["-defaultIPv6=", "-http01=", "-https01=", "-tlsalpn01="]);
@@ -74,6 +77,18 @@ impl Pebble {
 
     pub fn accounts(&self) -> usize {
         self.log().matches("accounts in memory").count()
+    }
+
+    /// Returns what Pebble's management API reports about a certificate.
+    pub fn certificate_status(&self, chain: &str) -> serde_json::Value {
+        let (_, serial) = cluster_identity::routes::renewal_id_parts(chain).unwrap();
+        let url = format!("https://{}/cert-status-by-serial/{}", self.admin, hex::encode(serial));
+        let root = self.dir.path().join("root");
+        std::fs::write(&root, &self.root).unwrap();
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "-m", "30", &url, "--cacert"]).arg(root);
+        let output = curl.output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
     fn log(&self) -> String {

@@ -171,3 +171,18 @@ async fn a_pending_order_whose_authorization_has_failed_is_given_up() {
     site.next_certificate(&first).await;
     assert_eq!(mock.books().new_orders.len(), 4);
 }
+
+#[tokio::test]
+async fn revocation_is_reported_during_an_outage_and_repeated_without_a_refused_reason() {
+    let Some((site, mock)) = start(90 * DAY_S).await else { return };
+    site.publish("web", &[APP]).await;
+    site.certificate(APP).await;
+    mock.books().scripted = vec![("/revoke", problem(503, "serverInternal", "outage", "")); 20];
+    site.retry(APP, true).await.unwrap();
+    site.problem(APP, "the previous certificate is not revoked yet").await;
+    mock.books().scripted = vec![("/revoke", problem(400, "badRevocationReason", "no", ""))];
+    let solved = async || (!site.status(APP).await.problem.contains("revoked")).then_some(());
+    eventually("the revocation", solved).await;
+    let revocations = mock.books().revocations.clone();
+    assert!(revocations.len() == 1 && revocations[0]["reason"].is_null(), "{revocations:?}");
+}

@@ -12,6 +12,7 @@ use crate::cluster::Secret;
 pub struct Issuance {
     /// Log index of the last change; 0 for a host of which nothing is stored.
     pub version: u64,
+    /// The last issued certificate, or a removed upload that serves until the next one is issued.
     pub certificate: Option<Arc<Certificate>>,
     pub obtained_ms: u64,
     /// From when to when the CA wants it renewed (RFC 9773).

@@ -84,7 +84,7 @@ impl Leader {
 
     pub fn certificate(&self, source: Source) -> Certificate {
         Certificate {
-            chain_pem: String::new(),
+            chain_pem: self.index.to_string(),
             key_pem: Secret::new(String::new()),
             source,
             issuer: String::new(),

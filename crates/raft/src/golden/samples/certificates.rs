@@ -6,7 +6,7 @@ use cluster_model::cluster::Secret;
 use cluster_model::command::Command;
 use cluster_model::ingress::certificates::{
     Account, Certificate, CertificateChange, Challenge, DnsProblem, FailedOrder, HostStep,
-    InternalCa, IssuanceStep, Order, Source,
+    InternalCa, IssuanceStep, Order, RevocationOutcome, Source,
 };
 use cluster_model::{Reply, State};
 
@@ -99,17 +99,27 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
 }
 
-/// A rotation of the internal CA. These commands are not part of [`state`], whose format is older.
+/// Replacements of the internal CA and of certificates. They are not part of [`state`], whose format is older.
 pub fn rotation_commands() -> Vec<(&'static str, Command)> {
     let next = InternalCa { certificate_pem: "next root".into(), key_pem: key() };
     let certificate_pem = next.certificate_pem.clone();
     let certificate = Arc::new(Certificate { ca_generation: 1, ..certificate(Source::Internal) });
     let step = IssuanceStep::Issued { certificate, at_ms: AT_MS };
     let issued = HostStep { host: PRIVATE.into(), version: 0, step };
+    let record = |outcome| CertificateChange::RecordRevocation { id: 7, outcome };
     let all = [
         ("route-ca-begin-rotation", CertificateChange::BeginCaRotation(next)),
         ("route-ca-finish-rotation", CertificateChange::FinishCaRotation { certificate_pem }),
         ("issuance-after-rotation", CertificateChange::Advance(vec![issued])),
+        (
+            "certificate-retire-upload",
+            CertificateChange::RetireUpload { host: PUBLIC.into(), date_ms: AT_MS },
+        ),
+        ("certificate-replace-key", CertificateChange::ReplaceKey { host: PUBLIC.into() }),
+        ("revocation-done", record(RevocationOutcome::Revoked)),
+        ("revocation-expired", record(RevocationOutcome::Expired)),
+        ("revocation-refused", record(RevocationOutcome::Refused("why".into()))),
+        ("revocation-postponed", record(RevocationOutcome::Postponed("why".into()))),
     ];
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
 }
