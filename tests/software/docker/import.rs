@@ -152,6 +152,8 @@ fn each_finding_has_its_line(machine: &Machine, docker: &Dockerd<'_>) {
         let at = text.lines().nth(finding["line"].as_u64().unwrap() as usize - 1).unwrap();
         assert_eq!((&finding["weight"], at.trim()), (&json!(weight), line), "{finding}");
     }
+    assert_eq!(found.len(), 5, "each network has a note about its subnet: {found:#?}");
+    found.retain(|it| !it["text"].as_str().unwrap().contains("Docker's own choice"));
     assert!(found.is_empty(), "{found:#?}");
 }
 

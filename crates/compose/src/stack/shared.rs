@@ -47,7 +47,8 @@ pub fn decide(
         notices.push(part.notice(match names.len() {
             1 => format!(
                 "each replica has data of its own in volume {volume}; `clusterctl volume create --per all {volume}` \
-                 before the first deploy makes one that all share, on one node"
+                 before the first deploy makes one that all share, on one node (not before `import docker --go`, \
+                 which keeps a shared volume shared by itself)"
             ),
             _ => format!("{} share volume {volume}, and so run on one node", names.join(" and ")),
         }));

@@ -30,12 +30,19 @@ pub(super) fn is_carried(
     is_given || !is_of_pool(info, subnet) || is_relied_on(application, network, subnet)
 }
 
+/// Reports each subnet that is not carried.
+///
 /// Settings name addresses that Docker gave out: above all the gateway, as a way to the machine or a trusted proxy.
 pub(super) fn remark_on_addresses(writer: &mut Writer<'_>, key: &str, network: &Value) {
     let (info, application) = (&writer.docker.info, &*writer.application);
     let left = configs(network).filter(|config| !is_carried(info, application, network, config));
     for subnet in left.map(|config| text(&config["Subnet"])) {
         let Some((start, bits)) = parse(subnet) else { continue };
+        let note = format!(
+            "the subnet {subnet} looks like Docker's own choice, so the cluster chooses another unless \
+             `ipam.config` names it; check whether a file such as pg_hba.conf relies on it"
+        );
+        writer.remarks.push(Remark::new(Weight::Note, &["networks", key], note));
         let is_within = |address: &Ipv4Addr| {
             address.to_bits() != start && (address.to_bits() ^ start).leading_zeros() >= bits
         };

@@ -281,3 +281,14 @@ fn copied_secret_blocks_a_project_without_files_until_the_written_file_has_it() 
     let blog = import(&docker, "blog", &folder.path().join("import"));
     assert!(blog.findings.iter().all(|it| !it.blocks), "{:#?}", blog.findings);
 }
+
+#[test]
+fn report_does_not_advise_creating_a_volume_that_the_move_creates() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::create_dir(folder.path().join("blog")).unwrap();
+    let text = "services:\n  web: {image: 'web:1', scale: 2, volumes: ['files:/files']}\nvolumes:\n  files:\n";
+    fs::write(folder.path().join("blog/docker-compose.yml"), text).unwrap();
+    let docker = with_blog([1, 2].map(|it| of_blog(folder.path(), "web", it, json!({}))).into());
+    let blog = import(&docker, "blog", &folder.path().join("import"));
+    assert!(finding(&blog, "--per all").0.text.contains("not before `import docker --go`"));
+}

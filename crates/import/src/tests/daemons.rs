@@ -101,6 +101,7 @@ fn a_given_subnet_is_carried_and_an_address_in_another_is_reported() {
     let (subnets, said) = with(json!({"Subnet": "172.20.0.0/16"}));
     assert!(subnets == ["172.20.0.0/16"] && !said.contains("172.2"), "{said}");
     let (subnets, said) = with(json!({"Subnet": "172.20.0.0/16", "Gateway": "172.20.0.1"}));
+    assert!(said.contains("the subnet 172.20.0.0/16 looks like"), "{said}");
     assert!(
         subnets.is_empty() && said.contains("172.20.0.1,") && !said.contains("172.21"),
         "{said}"

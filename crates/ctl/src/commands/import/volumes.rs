@@ -76,7 +76,8 @@ pub fn refuse_taken(it: &Move<'_>, plan: &Plan) -> Result<(), Error> {
     let taken = fates(it, plan)?.into_iter().find(|(_, fate)| *fate == Fate::Taken);
     taken.map_or(Ok(()), |(Wanted { name, .. }, _)| {
         Err(Error::refused(format!("the cluster has a volume `{name}` with data of its own")).hint(format!(
-            "`--use-existing {name}` uses it as it is; after `clusterctl volume rm {name}`, Docker's is copied"
+            "after `clusterctl volume rm {name}`, Docker's data is copied; `--use-existing {name}` starts without \
+             Docker's data"
         )))
     })
 }
