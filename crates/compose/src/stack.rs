@@ -11,6 +11,7 @@ mod deploy;
 mod deployed;
 mod ends;
 mod environment;
+mod expose;
 mod folders;
 mod gpus;
 mod health;
@@ -36,6 +37,7 @@ use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;
 
 pub use self::deployed::COMPOSE_RULES_LABEL;
+pub use self::expose::{EXPOSE_LABEL, exposed_ports};
 pub use self::mounts::DOCKER_SOCKETS;
 use self::objects::Objects;
 pub use self::objects::slug;
@@ -318,6 +320,9 @@ fn read_without(
     for member in &mut members {
         let mounts_socket = objects.socket_users.contains(&member.key);
         deployed::label_rules(member, around.services, mounts_socket);
+        if let Some(service) = services.get(&member.key) {
+            expose::add_label(&service, member);
+        }
     }
     let missing = objects.missing();
     let is_out = |key: &&str| !is_replaced(key) && chosen.iter().all(|(chosen, _)| chosen != key);

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::access::Rights;
+use crate::containers::Container;
 use crate::control::Control;
 use crate::error::Error;
 use crate::filters::Filters;
@@ -37,6 +38,11 @@ pub struct Call {
 impl Call {
     pub async fn objects(&self) -> Result<Arc<Objects>, Error> {
         self.engine.mirror.objects().await
+    }
+
+    /// Returns a copy of `objects` in which these containers have the settings of their images.
+    pub async fn with_images(&self, objects: &Objects, containers: Vec<Container<'_>>) -> Objects {
+        self.engine.image_configs.attach(&*self.control, objects, containers).await
     }
 
     /// A parameter of the query; an empty one counts as absent.

@@ -2,6 +2,7 @@
 
 mod container;
 mod ending;
+mod image;
 mod names;
 #[cfg(test)]
 pub mod samples;
@@ -41,6 +42,8 @@ async fn list(call: Call) -> Result<Reply, Error> {
     let limit = limit.map_err(|_| Error::invalid("invalid limit: give a number"))?;
     let limit = limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit > 0);
     let objects = call.objects().await?;
+    let containers = all(&objects, &call.rights).collect();
+    let objects = call.with_images(&objects, containers).await;
     let networks = call.engine.lists.networks().await?;
     let with_stopped = call.is_set("all") || limit.is_some();
     let selected = select::select(&objects, &networks, &call.rights, &filters, with_stopped)?;
@@ -55,6 +58,8 @@ async fn list(call: Call) -> Result<Reply, Error> {
 async fn inspect(call: Call) -> Result<Reply, Error> {
     let objects = call.objects().await?;
     let container = find(&objects, &call.rights, &call.name)?;
+    let objects = call.with_images(&objects, vec![container]).await;
+    let container = Container::of(&objects, container.task);
     let networks = call.engine.lists.networks().await?;
     Ok(reply::ok(view::details(&container, &networks, &call.rights)))
 }

@@ -28,6 +28,7 @@ macro_rules! with_calls {
             list_managers(ListManagersRequest) -> ListManagersResponse;
             set_login(SetLoginRequest) -> SetLoginResponse;
             list_images(ListImagesRequest) -> ListImagesResponse;
+            inspect_image(InspectImageRequest) -> InspectImageResponse;
             resolve_image(ResolveImageRequest) -> ResolveImageResponse;
             list_networks(ListNetworksRequest) -> ListNetworksResponse;
             create_network(CreateNetworkRequest) -> CreateNetworkResponse;

@@ -19,7 +19,7 @@ use futures::{StreamExt, TryStreamExt};
 
 use self::event::{Event, FILTERS};
 use self::history::History;
-use crate::access::Rights;
+use crate::access::{Rights, Scope};
 use crate::call::Call;
 use crate::error::Error;
 use crate::mirror::{Mirror, Objects};
@@ -66,8 +66,10 @@ async fn events(call: Call) -> Result<Reply, Error> {
     };
     let batches = stream::iter([Ok(past)]).chain(stream::select_all(coming).take_until(end));
     let times = since_ms.unwrap_or(0)..=until_ms;
+    let sees_secrets = call.rights.scope > Scope::Discover;
     let lines = batches.map_ok(move |mut events| {
         events.retain(|event| times.contains(&event.at_ms) && event.meets(&filters));
+        events.retain(|event| sees_secrets || event.kind != "secret");
         stream::iter(events).map(|event| Ok(reply::line(event.into_json())))
     });
     Ok(reply::stream(reply::JSON, lines.try_flatten()))

@@ -1,11 +1,13 @@
 //! The images on the workers, each content once. Its id is its digest, as in Docker's store of containerd.
 //!
-//! Workers tell names, digests and sizes; an image's settings, layers and age are not known here.
+//! Workers report names, digests, sizes and settings; an image's layers and age are not known here.
+
+mod configs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_input::image_name::{self, DEFAULT_REGISTRY, ImageName, OFFICIAL};
-use cluster_pb::control::v1::{ListImagesRequest, NodeImages};
+use cluster_pb::control::v1::{InspectImageRequest, ListImagesRequest, NodeImages};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -16,6 +18,8 @@ use crate::mirror::Objects;
 use crate::reply::{self, Reply};
 use crate::route::routes;
 use crate::system::go_arch;
+
+pub use configs::ImageConfigs;
 
 routes! {
     GET "/images/json" Discover => list;
@@ -161,6 +165,14 @@ async fn inspect(call: Call) -> Result<Reply, Error> {
         Error::new(StatusCode::NOT_FOUND, format!("No such image: {}", call.name))
     })?;
     let node = objects.workers.get(&image.node_id).and_then(|it| it.description.as_ref());
+    // Workers find an image by its digest, whatever the name before it is.
+    let request = InspectImageRequest {
+        node: image.node_id.clone(),
+        image: format!("image@{}", image.digest),
+    };
+    let response = call.control.inspect_image(request).await;
+    let config = response.ok().and_then(|response| response.config).unwrap_or_default();
+    let ports: BTreeMap<_, _> = config.exposed_ports.iter().map(|it| (it, json!({}))).collect();
     Ok(reply::ok(json!({
         "Id": image.digest,
         "RepoTags": image.tags,
@@ -169,7 +181,15 @@ async fn inspect(call: Call) -> Result<Reply, Error> {
         "Comment": "",
         "Author": "",
         "Created": crate::time::moment(0),
-        "Config": { "Labels": {} },
+        "Config": {
+            "Entrypoint": config.entrypoint,
+            "Cmd": config.cmd,
+            "Env": config.env.iter().map(|it| call.rights.variable(it)).collect::<Vec<_>>(),
+            "User": config.user,
+            "WorkingDir": config.working_dir,
+            "ExposedPorts": ports,
+            "Labels": config.labels,
+        },
         "Architecture": node.map_or("", |known| go_arch(&known.arch)),
         "Os": "linux",
         "Size": image.size_bytes,

@@ -83,7 +83,8 @@ fn shown(network: &pb::Network) -> Value {
     if network.encrypted == Some(true) {
         sent.options.entry(spec::ENCRYPTED.into()).or_default();
     }
-    let ranges: Value = network.subnets.iter().map(|it| json!({ "Subnet": it })).collect();
+    let range = |it: &String| json!({ "Subnet": it, "Gateway": sent.gateways.get(it) });
+    let ranges: Value = network.subnets.iter().map(range).collect();
     json!({
         "Name": network.name,
         "Id": network.id,

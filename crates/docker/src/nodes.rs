@@ -15,7 +15,7 @@ use crate::mirror::Objects;
 use crate::reply::{self, Reply};
 use crate::route::routes;
 
-pub use machines::Machine;
+pub use machines::{Machine, has_manager_beside};
 
 routes! {
     GET "/nodes" Discover => list;

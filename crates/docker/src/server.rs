@@ -17,6 +17,7 @@ use crate::containers::Meters;
 use crate::control::Control;
 use crate::error::Error;
 use crate::exec::Execs;
+use crate::images::ImageConfigs;
 use crate::lists::Lists;
 use crate::mirror::Mirror;
 use crate::quotes;
@@ -39,6 +40,7 @@ pub struct Engine(Arc<Shared>);
 pub struct Shared {
     pub mirror: Mirror,
     pub lists: Lists,
+    pub image_configs: ImageConfigs,
     pub execs: Execs,
     pub meters: Meters,
 }
@@ -54,7 +56,8 @@ impl Engine {
     /// Nothing is read until a request needs it.
     pub fn new(control: Arc<dyn Control>) -> Self {
         let (mirror, lists) = (Mirror::new(control.clone()), Lists::new(control));
-        Self(Arc::new(Shared { mirror, lists, execs: Execs::default(), meters: Meters::default() }))
+        let (image_configs, execs, meters) = Default::default();
+        Self(Arc::new(Shared { mirror, lists, image_configs, execs, meters }))
     }
 
     /// For a user, who may do all.

@@ -1,6 +1,7 @@
 //! Services: the handlers. `spec` translates, and `view` adds how a service stands.
 
 mod view;
+mod warnings;
 
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1::{FileKind, Service};
@@ -88,6 +89,7 @@ async fn create(mut call: Call) -> Result<Reply, Error> {
     let created = call.control.create_service(request).await.map_err(spec::in_their_words)?;
     call.engine.mirror.until(|objects| objects.index >= created.version).await;
     warnings.extend(created.warnings);
+    warnings.extend(warnings::after_write(&call, &created.id).await);
     Ok(reply::created(json!({ "ID": created.id, "Warnings": warnings })))
 }
 
@@ -168,6 +170,7 @@ async fn write(call: &Call, service: &Service, written: Written) -> Result<Vec<S
     let updated = call.control.update_service(request).await.map_err(spec::in_their_words)?;
     call.engine.mirror.until(|objects| objects.index >= updated.version).await;
     warnings.extend(updated.warnings);
+    warnings.extend(warnings::after_write(call, &service.id).await);
     Ok(warnings)
 }
 

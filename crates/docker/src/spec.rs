@@ -59,6 +59,7 @@ pub fn conceal(task: &mut Task, rights: &Rights) {
         return;
     }
     let Some(container) = &mut task.container_spec else { return };
+    container.secrets.clear();
     container.env.iter_mut().for_each(|variable| *variable = rights.variable(variable));
     let volumes = container.mounts.iter_mut().filter_map(|mount| mount.volume_options.as_mut());
     let drivers = volumes.filter_map(|it| it.driver_config.as_mut()).chain(&mut task.log_driver);
@@ -126,6 +127,24 @@ pub fn previous(
         spec = previous::with_rest_of(spec, rest);
     }
     Some(Previous { spec, is_same_task })
+}
+
+/// Whether the last update only scaled the service, while the rollout of an earlier update was paused.
+///
+/// A swarm forgets that rollout. Docker's CLI therefore takes a pause for the failure of its own command, and waits until
+/// all tasks are up to date. A repetition of the failed update is no scaling, and still fails.
+pub fn was_scaled_while_paused(service: &pb::Service) -> bool {
+    let was_paused = |it: &pb::Rollout| is_paused(it) && it.since_ms < service.updated_at_ms;
+    if !service.rollout.as_ref().is_some_and(was_paused) {
+        return false;
+    }
+    let shown = present(service, &[]);
+    previous(service, &shown, None, &[])
+        .is_some_and(|it| it.is_same_task && it.spec.mode != shown.mode)
+}
+
+fn is_paused(rollout: &pb::Rollout) -> bool {
+    !matches!(rollout.state.as_str(), "running" | "completed")
 }
 
 /// With the length of its subnet. One address without it makes Prometheus lose all targets.

@@ -122,6 +122,8 @@ async fn disk_usage(call: Call) -> Result<Reply, Error> {
     let uses = images::uses(&objects, &call.rights);
     let volumes = volumes.iter().map(|volume| volumes::with_usage(volume, &call.rights));
     let (networks, now_ms) = (call.engine.lists.networks().await?, crate::time::now_ms());
+    let containers = containers::all(&objects, &call.rights).collect();
+    let objects = call.with_images(&objects, containers).await;
     let containers = containers::all(&objects, &call.rights);
     let containers = containers.map(|it| containers::summary(&it, &networks, now_ms));
     Ok(reply::ok(json!({

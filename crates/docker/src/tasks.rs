@@ -110,7 +110,11 @@ fn select<'a>(
         // The labels of a removed service are gone, but `stack rm` waits for its tasks by one of them.
         let of_service = service.and_then(|service| service.spec.as_ref());
         let labels = || of_service.map_or_else(|| container.spec.labels.clone(), spec::labels);
-        let is_current = || service.is_some_and(|it| is_current(objects, it, task.revision));
+        let is_current = || {
+            service.is_some_and(|it| {
+                is_current(objects, it, task.revision) || spec::was_scaled_while_paused(it)
+            })
+        };
         (nodes.is_empty() || nodes.contains(&task.node_id))
             && filters.admit("runtime", |runtime| matches!(runtime, "" | "container"))
             && filters.admit("desired-state", |it| it.eq_ignore_ascii_case(&task.desired_state))

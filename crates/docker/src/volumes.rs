@@ -25,6 +25,11 @@ fn labels(volume: &Volume) -> &BTreeMap<String, String> {
     volume.spec.as_ref().map_or(const { &BTreeMap::new() }, |spec| &spec.labels)
 }
 
+/// The data is on the workers. Scripts append `/*` to this path, so it is one that cannot exist, and is never empty.
+pub fn mountpoint(name: &str) -> String {
+    format!("/dev/null/volumes/{name}")
+}
+
 fn shown(volume: &Volume, rights: &Rights) -> Value {
     let mut options = volume.spec.as_ref().map(|spec| spec.options.clone()).unwrap_or_default();
     // The options and the address of a network share can hold its password.
@@ -36,7 +41,7 @@ fn shown(volume: &Volume, rights: &Rights) -> Value {
         "Name": volume.name,
         "Driver": DRIVER,
         "Scope": "local",
-        "Mountpoint": "",
+        "Mountpoint": mountpoint(&volume.name),
         "CreatedAt": moment(volume.created_at_ms),
         "Labels": labels(volume),
         "Options": options,
@@ -101,5 +106,12 @@ mod tests {
         let seen =
             |scope| shown(&volume, &Rights { scope, ..Rights::OF_USERS })["Options"]["o"].take();
         assert_eq!([Scope::Discover, Scope::View].map(seen), ["***", "password=1"]);
+    }
+
+    #[test]
+    fn mountpoint_is_an_absolute_path_that_does_not_exist() {
+        let shown = shown(&Volume { name: "data".into(), ..Default::default() }, &Rights::OF_USERS);
+        let path = std::path::Path::new(shown["Mountpoint"].as_str().unwrap());
+        assert!(path.is_absolute() && !path.exists(), "{path:?}");
     }
 }

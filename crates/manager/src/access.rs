@@ -92,6 +92,7 @@ pub const TABLE: &[(&str, Admit)] = &[
     ("/cluster.control.v1.Control/UpdateMailSettings", ADMIN),
     ("/cluster.control.v1.Control/ListFiles", ADMIN),
     ("/cluster.control.v1.Control/ListImages", ADMIN),
+    ("/cluster.control.v1.Control/InspectImage", ADMIN),
     ("/cluster.control.v1.Control/LabelFile", ADMIN),
     ("/cluster.control.v1.Control/ResolveImage", ADMIN),
     ("/cluster.control.v1.Control/ListLogins", ADMIN),

@@ -29,7 +29,7 @@ use crate::node::data_dir::DataDir;
 use crate::node::durable::{self, at};
 
 /// The requests and streams that managers allow a socket, and some kept connections.
-const CONNECTIONS_MAX: usize = 256;
+const CONNECTIONS_MAX: usize = 640;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub struct Listening {

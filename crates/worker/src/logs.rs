@@ -34,7 +34,8 @@ use crate::ingress::access_log;
 use crate::node::{Node, container_id};
 use crate::volumes::rounds::Dialer;
 
-const REQUESTS_MAX: usize = 64;
+/// A log collector may follow 256 containers through its Docker socket, and users must still be able to read logs.
+const REQUESTS_MAX: usize = 640;
 const LINES_MAX: usize = 64;
 /// Text of one message; well under gRPC's bound.
 const TEXT_MAX: usize = 1 << 20;

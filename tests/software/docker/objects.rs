@@ -71,6 +71,9 @@ fn docker_manages_nodes_networks_and_files_and_is_told_what_to_use_instead() {
     assert_eq!(api.good(&words(network)), "true,1");
     refused(&api, "network create --driver overlay shop_back", "already exists");
     refused(&api, "network create front", "--driver overlay");
+    api.good(&words("network create -d overlay --subnet 10.50.0.0/24 --gateway 10.50.0.1 own"));
+    assert_eq!(api.get("/networks/own")["IPAM"]["Config"][0]["Gateway"], "10.50.0.1");
+    assert_eq!(api.get("/images/web:1/json")["Config"]["ExposedPorts"], json!({ "80/tcp": {} }));
     refused(&api, "network rm shop_back", "shop_web");
     refused(&api, "network rm host", "pre-defined");
     assert_eq!(api.good(&words("volume ls --quiet --filter dangling=false")), "shop_data");

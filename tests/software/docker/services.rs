@@ -96,9 +96,27 @@ fn dockers_cli_takes_a_service_through_updates_and_rollbacks_and_waits_for_each(
     let jobs = docker("service ls --filter mode=replicated-job --format {{.Replicas}}");
     assert!(jobs.contains("(2/2 completed)"), "{jobs}");
 
+    scaling_succeeds_while_an_update_is_paused(&cluster, &api);
+    for constraint in ["node.role==manager", "node.role!=worker"] {
+        let line = format!("service create -d --name ui --constraint {constraint} web:1");
+        let created = api.docker(&words(&line));
+        assert!(created.stderr.contains("no manager's machine has a worker"), "{created:?}");
+        docker("service rm ui");
+    }
+
     docker("service rm web job");
     let gone = request(&api.socket(), "GET", "/services/web", None);
     assert_eq!(gone, (404, json!({ "message": "service web not found" })));
+}
+
+fn scaling_succeeds_while_an_update_is_paused(cluster: &Cluster, api: &Api) {
+    let bad_update = || api.docker(&words("service update --entrypoint /missing web"));
+    assert_ne!(bad_update().code, 0);
+    let scaled = api.docker(&words("service scale web=2"));
+    assert!(scaled.code == 0 && scaled.stderr.contains("still paused"), "{scaled:?}");
+    assert_eq!(cluster.running("web").len(), 2);
+    let repeated = bad_update();
+    assert!(repeated.code != 0 && repeated.stderr.contains("--resume"), "{repeated:?}");
 }
 
 const STACK: &str = "

@@ -26,7 +26,13 @@ const SLEEP: [&str; 2] = ["/usr/bin/sleep", "4242"];
 fn a_task_may_do_what_its_service_was_granted_through_restarts_and_failures() {
     let cluster = Cluster::up("docker-sockets", 3, 1);
     load_links(cluster.lab());
-    good(&cluster, "service create --name web --on-disconnect wait --env KEY=hidden web:1");
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secret, "content").unwrap();
+    good(&cluster, &format!("secret create hidden-name {}", secret.path().display()));
+    good(
+        &cluster,
+        "service create --name web --on-disconnect wait --env KEY=hidden --secret hidden-name web:1",
+    );
     good(
         &cluster,
         &format!(
@@ -44,6 +50,7 @@ fn a_task_may_do_what_its_service_was_granted_through_restarts_and_failures() {
     discovers_only(&cluster, &socket);
     grants_hold_at_once(&cluster, &socket);
     streams_are_bounded(&socket);
+    follows_many_logs(&cluster, &socket);
 
     for _ in 0..2 {
         cluster.lab().kill_agent(WORKER).unwrap();
@@ -75,6 +82,8 @@ fn discovers_only(cluster: &Cluster, socket: &Path) {
         assert!(status == 200 && !body.to_string().contains("hidden"), "{path}: {body}");
     }
     assert!(docker(cluster, "service inspect web").stdout.contains("KEY=***"));
+    let events = docker(cluster, "events --since 1 --until 0s").stdout;
+    assert!(events.contains("service create") && !events.contains("hidden"), "{events}");
     refused(cluster, "service logs web", "view");
     refused(cluster, "config ls", "view");
     refused(cluster, "service rm web", "manage");
@@ -116,12 +125,38 @@ fn grants_hold_at_once(cluster: &Cluster, socket: &Path) {
 }
 
 fn streams_are_bounded(socket: &Path) {
-    let mut streams: Vec<_> = (0..17).map(|_| connect(socket)).collect();
+    let mut streams: Vec<_> = (0..257).map(|_| connect(socket)).collect();
     let statuses: Vec<u16> = streams.iter_mut().map(|stream| ask(stream, "/events")).collect();
-    assert_eq!(statuses, [[200; 16].as_slice(), &[429]].concat());
+    assert_eq!(statuses, [[200; 256].as_slice(), &[429]].concat());
     assert_eq!(request(socket, "GET", "/services", None).0, 200);
     streams.remove(0);
-    eventually("a hang-up makes room", PATIENCE, || ask(&mut streams[15], "/events") == 200);
+    eventually("a hang-up makes room", PATIENCE, || ask(&mut streams[255], "/events") == 200);
+}
+
+/// A collector follows each container of its node, and users can still read logs from that node.
+fn follows_many_logs(cluster: &Cluster, socket: &Path) {
+    good(cluster, "service update -d --docker-api view tool");
+    good(
+        cluster,
+        &format!(
+            "service create -d --name talker --restart-condition none {PROGRAMS} \
+             --entrypoint /usr/bin/tail --stop-grace-period 0s links:1 -f /etc/hosts"
+        ),
+    );
+    let has_output = || cluster.ctl(&words("service logs talker")).stdout.contains("localhost");
+    eventually("the task has written", PATIENCE, has_output);
+    let mut streams: Vec<_> = (0..100).map(|_| connect(socket)).collect();
+    for stream in &mut streams {
+        stream
+            .get_mut()
+            .write_all(b"GET /services/talker/logs?stdout=1&follow=1 HTTP/1.1\r\n\r\n")
+            .unwrap();
+        let mut lines = stream.split(b'\n').map(Result::unwrap);
+        assert!(lines.any(|line| String::from_utf8_lossy(&line).contains("localhost")));
+    }
+    assert!(has_output());
+    good(cluster, "service rm talker");
+    good(cluster, "service update -d --docker-api discover tool");
 }
 
 fn survives_the_loss_of(cluster: &Cluster, manager: &str) {

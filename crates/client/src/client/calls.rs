@@ -121,6 +121,7 @@ calls! {
     Write remove_file: RemoveFileRequest -> pb::RemoveFileResponse;
     Read read_config: ReadConfigRequest -> pb::ReadConfigResponse;
     Read list_images: ListImagesRequest -> pb::ListImagesResponse;
+    Read inspect_image: InspectImageRequest -> pb::InspectImageResponse;
     Read resolve_image: ResolveImageRequest -> pb::ResolveImageResponse;
     Write remove_images: RemoveImagesRequest -> pb::RemoveImagesResponse;
 }

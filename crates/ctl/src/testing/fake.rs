@@ -427,6 +427,7 @@ usual! {
         pb::UpdateFileResponse { version: 2, rolling, left }
     };
     label_file(LabelFileRequest) -> LabelFileResponse: |_, _| pb::LabelFileResponse {};
+    inspect_image(InspectImageRequest) -> InspectImageResponse: |_, _| pb::InspectImageResponse::default();
     resolve_image(ResolveImageRequest) -> ResolveImageResponse: |_, _| pb::ResolveImageResponse::default();
     remove_file(RemoveFileRequest) -> RemoveFileResponse: |_, _| pb::RemoveFileResponse {};
     read_config(ReadConfigRequest) -> ReadConfigResponse: |_, _| {

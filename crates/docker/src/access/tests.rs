@@ -98,7 +98,7 @@ async fn a_stream_ends_with_its_right_and_an_idle_connection_stays() {
 async fn streams_beyond_the_limit_are_refused_and_requests_wait() {
     let (_, visit) = visit(Scope::Discover);
     let mut passes = Vec::new();
-    for answer in [[Stream; 16].as_slice(), &[Statistics; 128], &[Whole; 64]].concat() {
+    for answer in [[Stream; 256].as_slice(), &[Statistics; 256], &[Whole; 64]].concat() {
         passes.push(visit.admit(Scope::Discover, answer).await.unwrap());
     }
     assert_eq!(status(&visit, Scope::Discover, Stream).await, 429);

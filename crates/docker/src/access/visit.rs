@@ -17,9 +17,10 @@ use crate::error::Error;
 use crate::reply::Reply;
 
 const REQUESTS_MAX: usize = 64;
-const STREAMS_MAX: usize = 16;
+/// Log viewers and collectors keep one for each container.
+const STREAMS_MAX: usize = 256;
 /// Dashboards keep one for each container, and those of a service share their source.
-const STATISTICS_MAX: usize = 128;
+const STATISTICS_MAX: usize = 256;
 /// Programs ask for many objects at once, and few of them try again.
 const TURN_WITHIN: Duration = Duration::from_secs(10);
 

@@ -127,12 +127,13 @@ impl<'a> Container<'a> {
         if self.state() > State::Running { self.task.observed_at_ms } else { 0 }
     }
 
-    /// Only workers know an image's own check, so a task that passes one shows none.
     pub fn health(&self) -> Option<Health> {
         let Task { message, observed_state, ready, .. } = self.task;
         let has_check = self.task_spec.health.as_ref().is_some_and(|checks| {
             checks.startup.is_some() || checks.liveness.is_some() || checks.readiness.is_some()
         });
+        let ignores_image = self.task_spec.health.as_ref().is_some_and(|it| it.ignore_image);
+        let has_check = has_check || !ignores_image && self.image().has_health_check;
         let fails = message.starts_with(UNHEALTHY)
             || (message.starts_with(NOT_READY) && !message.ends_with(NOT_KNOWN));
         match observed_state.as_str() {
@@ -147,7 +148,7 @@ impl<'a> Container<'a> {
     pub fn labels(&self) -> BTreeMap<String, String> {
         let of_service = self.service.and_then(|service| service.spec.as_ref());
         let stack = of_service.and_then(|spec| spec.labels.get_key_value(STACK_LABEL));
-        let labels = stack.into_iter().chain(&self.spec.labels);
+        let labels = self.image().labels.iter().chain(stack).chain(&self.spec.labels);
         let of_swarm = [
             ("node.id", self.task.node_id.clone()),
             ("service.id", self.task.service_id.clone()),

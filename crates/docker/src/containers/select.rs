@@ -106,7 +106,10 @@ fn fits(container: &Container, networks: &[Network], filters: &Filters) -> bool 
         let Some((first, last, kind)) = port_range(wanted) else { return false };
         let ports = container.ports().filter(|port| protocol(port) == kind);
         let ports = ports.filter(|port| port.host || !is_published);
-        let mut numbers = ports.map(|it| if is_published { it.published } else { it.target });
+        let numbers = ports.map(|it| if is_published { it.published } else { it.target });
+        let exposed = container.unpublished_ports().into_iter();
+        let exposed = exposed.filter(|(_, protocol)| *protocol == kind && !is_published);
+        let mut numbers = numbers.chain(exposed.map(|(number, _)| number));
         container.is_running() && numbers.any(|number| (first..=last).contains(&number))
     };
     let is_in = |wanted: &str| {

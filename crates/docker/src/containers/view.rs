@@ -1,4 +1,4 @@
-//! A container as Docker's API shows it. What only its image says, such as a command or exposed ports, is missing.
+//! A container as Docker's API shows it.
 
 use cluster_model::spec::OPEN_STDIN_LABEL;
 use cluster_model::spec::options::{HOST_NETWORK, NO_NETWORK, service_with_network};
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::{Container, Health, State, protocol};
 use crate::access::Rights;
 use crate::time::moment;
-use crate::{networks, spec};
+use crate::{networks, spec, volumes};
 
 const ANY_ADDRESS: &str = "0.0.0.0";
 
@@ -37,7 +37,7 @@ impl Container<'_> {
     }
 
     fn command(&self) -> impl Iterator<Item = &String> {
-        self.spec.entrypoint.iter().chain(&self.spec.args)
+        self.entrypoint().iter().chain(self.args())
     }
 
     /// Those of a stopped container lead nowhere.
@@ -58,6 +58,9 @@ pub fn summary(container: &Container, networks: &[Network], now_ms: u64) -> Valu
             "Type": protocol(port),
         })
     };
+    let unpublished = container.unpublished_ports().into_iter().filter(|_| container.is_running());
+    let unpublished =
+        unpublished.map(|(number, kind)| json!({ "PrivatePort": number, "Type": kind }));
     json!({
         "Id": container.id(),
         "Names": [format!("/{}", container.name())],
@@ -65,7 +68,7 @@ pub fn summary(container: &Container, networks: &[Network], now_ms: u64) -> Valu
         "ImageID": container.options.image_digest.as_deref().unwrap_or_default(),
         "Command": container.command().map(quoted).collect::<Vec<_>>().join(" "),
         "Created": container.task.created_at_ms / 1000,
-        "Ports": container.open_ports().map(port).collect::<Value>(),
+        "Ports": container.open_ports().map(port).chain(unpublished).collect::<Value>(),
         "Labels": container.labels(),
         "State": container.state().as_str(),
         "Status": status(container, now_ms),
@@ -77,8 +80,15 @@ pub fn summary(container: &Container, networks: &[Network], now_ms: u64) -> Valu
 
 pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> Value {
     let Container { task, spec, options, .. } = container;
-    let variables = spec.env.iter().map(|it| rights.variable(&container.filled(it)));
-    let exposed: Map<_, _> = container.ports().map(|port| (port_key(port), json!({}))).collect();
+    let variables = container.environment().map(|it| rights.variable(&it));
+    let mut exposed: Map<_, _> =
+        container.ports().map(|port| (port_key(port), json!({}))).collect();
+    let mut ports = bindings(container.open_ports());
+    for (number, protocol) in container.unpublished_ports() {
+        let key = format!("{number}/{protocol}");
+        ports.extend(container.is_running().then(|| (key.clone(), json!([]))));
+        exposed.insert(key, json!({}));
+    }
     json!({
         "Id": container.id(),
         "Name": format!("/{}", container.name()),
@@ -96,7 +106,7 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
         "Config": {
             "Hostname": container.hostname(),
             "Domainname": "",
-            "User": spec.user(),
+            "User": spec.user.as_ref().unwrap_or(&container.image().user),
             "AttachStdin": false,
             "AttachStdout": false,
             "AttachStderr": false,
@@ -105,10 +115,10 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
             "OpenStdin": spec.labels.contains_key(OPEN_STDIN_LABEL),
             "StdinOnce": false,
             "Env": variables.collect::<Vec<_>>(),
-            "Entrypoint": spec.entrypoint,
-            "Cmd": spec.args,
+            "Entrypoint": container.entrypoint(),
+            "Cmd": container.args(),
             "Image": task.image,
-            "WorkingDir": spec.workdir(),
+            "WorkingDir": spec.workdir.as_ref().unwrap_or(&container.image().working_dir),
             "Labels": container.labels(),
             "StopSignal": spec.stop_signal,
             "StopTimeout": spec.stop_grace_period_ms.map(|ms| ms.div_ceil(1000)),
@@ -116,7 +126,7 @@ pub fn details(container: &Container, networks: &[Network], rights: &Rights) -> 
         "NetworkSettings": {
             // That of Docker's default bridge.
             "IPAddress": "",
-            "Ports": bindings(container.open_ports()),
+            "Ports": ports,
             "Networks": endpoints(container, networks),
         },
     })
@@ -215,7 +225,9 @@ fn endpoints(container: &Container, networks: &[Network]) -> Map<String, Value> 
 fn mounts(container: &Container) -> Value {
     let shown = |mount: &Mount| {
         let (kind, name, source) = match mount.kind() {
-            mount::Kind::Volume => ("volume", Some(&mount.source), String::new()),
+            mount::Kind::Volume => {
+                ("volume", Some(&mount.source), volumes::mountpoint(&mount.source))
+            }
             mount::Kind::Tmpfs => ("tmpfs", None, String::new()),
             _ => ("bind", None, container.filled(&mount.source)),
         };
@@ -269,11 +281,13 @@ fn roughly(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster_pb::types::v1::Task;
+    use cluster_compose::stack::EXPOSE_LABEL;
+    use cluster_pb::control::v1::ImageConfig;
+    use cluster_pb::types::v1::{self as pb, Task};
 
     use super::*;
     use crate::access::Scope;
-    use crate::containers::samples::{cluster, task};
+    use crate::containers::samples::{cluster, service, task};
 
     #[test]
     fn the_status_reads_as_docker_s() {
@@ -300,5 +314,38 @@ mod tests {
         rights.scope = Scope::Discover;
         let details = details(&Container::of(&objects, &task), &[], &rights);
         assert_eq!(details["Config"]["Env"], json!(["PASSWORD=***"]));
+    }
+
+    #[test]
+    fn container_has_the_settings_of_its_image_unless_it_overrides_them() {
+        let (mut objects, task, mut service) = (cluster(Vec::new()), task(1, "running"), service());
+        let labels = &mut service.spec.get_or_insert_default().labels;
+        labels.insert(EXPOSE_LABEL.into(), "80,53-54/udp,x".into());
+        let image = ImageConfig {
+            entrypoint: vec!["/web".into()],
+            cmd: vec!["serve".into()],
+            env: vec!["PASSWORD=default".into(), "PATH=/bin".into()],
+            exposed_ports: vec!["80/tcp".into(), "81/tcp".into()],
+            labels: [("vendor".into(), "us".into())].into(),
+            has_health_check: true,
+            ..Default::default()
+        };
+        let key = Container::of(&objects, &task).image_key();
+        objects.image_configs.insert(key, image.into());
+        let container = Container { service: Some(&service), ..Container::of(&objects, &task) };
+        let shown = details(&container, &[], &Rights::OF_USERS);
+        let ports = json!({ "53/udp": [], "54/udp": [], "80/tcp": [], "81/tcp": [] });
+        assert_eq!(shown["NetworkSettings"]["Ports"], ports);
+        assert_eq!(shown["State"]["Health"]["Status"], "healthy");
+        assert_eq!(shown["Config"]["Env"], json!(["PASSWORD=hidden", "PATH=/bin"]));
+        assert_eq!(shown["Config"]["Labels"]["vendor"], "us");
+        assert_eq!(summary(&container, &[], 0)["Command"], "/web serve");
+
+        let spec = pb::ContainerSpec { entrypoint: vec!["/sh".into()], ..Default::default() };
+        let health = Some(pb::Health { ignore_image: true, ..Default::default() });
+        let task_spec = pb::TaskSpec { health, ..Default::default() };
+        let container = Container { spec: &spec, task_spec: &task_spec, ..container };
+        assert_eq!(summary(&container, &[], 0)["Command"], "/sh");
+        assert_eq!(container.health(), None);
     }
 }

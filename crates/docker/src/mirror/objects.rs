@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cluster_pb::control::v1::WatchResponse;
+use cluster_pb::control::v1::{ImageConfig, WatchResponse};
 use cluster_pb::types::v1::{Node, Service, Task, TaskSpec};
 use imbl::{OrdMap, OrdSet};
 
@@ -20,6 +20,8 @@ pub struct Objects {
     /// Also those of removed services, while they stop.
     pub tasks: OrdMap<String, Arc<Task>>,
     pub workers: OrdMap<String, Arc<Node>>,
+    /// This is empty in the mirror itself; see [`crate::call::Call::with_images`].
+    pub image_configs: OrdMap<String, Arc<ImageConfig>>,
     revisions: OrdMap<String, Arc<BTreeMap<u32, TaskSpec>>>,
     tasks_by_service: OrdMap<String, OrdSet<String>>,
     tasks_by_node: OrdMap<String, OrdSet<String>>,

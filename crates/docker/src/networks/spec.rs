@@ -1,6 +1,7 @@
 //! The body of `POST /networks/create`.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use cluster_pb::control::v1::CreateNetworkRequest;
 use serde::{Deserialize, Serialize};
@@ -60,12 +61,24 @@ struct Range {
     auxiliary_addresses: Labels,
 }
 
+impl Range {
+    /// Whether the gateway is absent, or is the subnet's first address, which Docker would choose itself.
+    fn has_default_gateway(&self) -> bool {
+        let number = |text: &str| text.parse().ok().map(Ipv4Addr::to_bits);
+        let first = self.subnet.split('/').next().and_then(|it| number(it)?.checked_add(1));
+        self.gateway.is_empty() || first.is_some() && first == number(&self.gateway)
+    }
+}
+
 /// What changes nothing here, but must come back: Ansible and Terraform replace a network that differs in it.
 #[derive(Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Sent {
     pub attachable: bool,
     pub options: Labels,
+    /// The gateways by subnet.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub gateways: Labels,
 }
 
 /// The user's labels, and what ours holds.
@@ -90,7 +103,9 @@ impl Spec {
         // Without the option the cluster decides, and encrypts where it can.
         let encrypted = self.options.get(ENCRYPTED).filter(|it| *it != "false").map(|_| true);
         let mut labels = self.labels;
-        let sent = Sent { attachable: self.attachable, options: self.options };
+        let with_gateway = self.ipam.config.iter().filter(|range| !range.gateway.is_empty());
+        let gateways = with_gateway.map(|it| (it.subnet.clone(), it.gateway.clone())).collect();
+        let sent = Sent { attachable: self.attachable, options: self.options, gateways };
         if sent != Sent::default() {
             labels.insert(SENT.into(), serde_json::json!(sent).to_string());
         }
@@ -117,7 +132,7 @@ impl Spec {
             (is_other(&self.ipam.driver, "default"), "IPAM.Driver", only_subnet),
             (!self.ipam.options.is_empty(), "IPAM.Options", only_subnet),
             (any_range(|it| !it.part.is_empty()), "IPAM.Config.IPRange", only_subnet),
-            (any_range(|it| !it.gateway.is_empty()), "IPAM.Config.Gateway", only_subnet),
+            (any_range(|it| !it.has_default_gateway()), "IPAM.Config.Gateway", only_subnet),
             (
                 any_range(|it| !it.auxiliary_addresses.is_empty()),
                 "IPAM.Config.AuxiliaryAddresses",
@@ -166,5 +181,16 @@ mod tests {
         ] {
             assert!(request(&sent).unwrap_err().message.starts_with(&format!("field {field}:")));
         }
+    }
+
+    #[test]
+    fn only_the_default_gateway_is_accepted() {
+        let with = |gateway: &str| {
+            let range = json!({ "Subnet": "10.50.0.0/24", "Gateway": gateway });
+            request(&json!({ "IPAM": { "Config": [range] } }))
+        };
+        let (_, sent) = split(&with("10.50.0.1").unwrap().labels);
+        assert_eq!(sent.gateways["10.50.0.0/24"], "10.50.0.1");
+        assert!(with("10.50.0.254").is_err() && with("x").is_err());
     }
 }

@@ -96,7 +96,7 @@ pub fn status(service: &Service) -> Value {
 
 /// Docker's CLI stops waiting at `completed`, so a rollout that is over shows only while it is that of the last update.
 fn update_status(service: &Service, name: &str, rights: &Rights) -> Option<Value> {
-    let rollout = service.rollout.as_ref()?;
+    let rollout = service.rollout.as_ref().filter(|_| !spec::was_scaled_while_paused(service))?;
     let (is_back, is_over) = (rollout.kind == "rollback", rollout.state == "completed");
     if is_over && (rollout.since_ms < service.updated_at_ms || (rollout.total == 0 && !is_back)) {
         return None;

@@ -105,6 +105,7 @@ control! {
     log_targets::list_log_targets(ListLogTargetsRequest) -> ListLogTargetsResponse;
     log_targets::remove_log_target(RemoveLogTargetRequest) -> RemoveLogTargetResponse;
     images::list_images(ListImagesRequest) -> ListImagesResponse;
+    images::inspect_image(InspectImageRequest) -> InspectImageResponse;
     images::resolve_image(ResolveImageRequest) -> ResolveImageResponse;
     images::remove_images(RemoveImagesRequest) -> RemoveImagesResponse;
     networks::list_networks(ListNetworksRequest) -> ListNetworksResponse;

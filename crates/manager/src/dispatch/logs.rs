@@ -39,8 +39,8 @@ use crate::ids;
 
 /// Lines waiting for a slow reader; the workers wait with them.
 pub const QUEUE: usize = 1024;
-/// Requests under way on one manager.
-const REQUESTS_MAX: usize = 1024;
+/// Requests under way on one manager. This is 1,024 more than the connections of Docker sockets, which may all follow logs.
+const REQUESTS_MAX: usize = 7168;
 /// How long a worker may take to open its stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for one that is down: its session may be no more than a connection that nobody has closed.

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::{OnError, Scope, chain};
-use cluster_image::Reference;
+use cluster_image::{ImageStore, Reference};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
 use cluster_pb::dispatcher::v1::image_request::Ask;
+use prost::Message as _;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::transport::Channel;
 
@@ -28,6 +29,8 @@ const REPLIES: usize = 64;
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Parts of an archive that wait to be unpacked.
 const PARTS: usize = 8;
+/// Maximum size of an image's settings in a reply. Managers cache thousands of them.
+const CONFIG_BYTES_MAX: usize = 32 << 10;
 
 /// The requests of one session.
 pub struct ImageRequests {
@@ -106,6 +109,7 @@ async fn handle(
                 })
                 .collect();
         }
+        Some(Ask::Inspect(image)) => reply.config = Some(inspect(store, &image).await?),
         Some(Ask::Remove(image)) => {
             let name: Reference = image.parse().map_err(refused)?;
             let needed = in_use(&node.data).await;
@@ -165,6 +169,26 @@ async fn handle(
         }
     }
     Ok(reply)
+}
+
+async fn inspect(store: &ImageStore, name: &str) -> Result<control::ImageConfig, String> {
+    let reference = name.parse::<Reference>().map_err(|error| chain(&error))?;
+    let image = store.resolve_local(&reference).await.map_err(|error| chain(&error))?;
+    let config = image.ok_or_else(|| cluster_wire::images::absent_error(name))?.config.clone();
+    let config = control::ImageConfig {
+        has_health_check: config.healthcheck.is_some_and(|check| check.command().is_some()),
+        entrypoint: config.entrypoint,
+        cmd: config.cmd,
+        env: config.env,
+        working_dir: config.working_dir,
+        user: config.user,
+        exposed_ports: config.exposed_ports,
+        labels: config.labels,
+    };
+    if config.encoded_len() > CONFIG_BYTES_MAX {
+        return Err(format!("the settings of {name} exceed {CONFIG_BYTES_MAX} bytes"));
+    }
+    Ok(config)
 }
 
 /// An archive that is still arriving, for a reader on a thread of its own.

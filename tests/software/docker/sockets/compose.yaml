@@ -6,18 +6,28 @@ services:
       labels:
         traefik.enable: "true"
         traefik.http.routers.web.rule: PathPrefix(`/`)
+        traefik.http.routers.web.entrypoints: web
         traefik.http.services.web.loadbalancer.server.port: "80"
+  # Traefik's Docker provider takes the port from the image.
+  plain:
+    image: web:checked
+    labels:
+      traefik.enable: "true"
+      traefik.http.routers.plain.rule: PathPrefix(`/`)
+      traefik.http.routers.plain.entrypoints: plain
   proxy:
     image: links:1
     entrypoint:
       - /traefik
       - --global.checknewversion=false
       - --entrypoints.web.address=:8000
+      - --entrypoints.plain.address=:8001
+      - --providers.docker.exposedbydefault=false
       - --providers.swarm.endpoint=unix:///var/run/docker.sock
       - --providers.swarm.exposedbydefault=false
       - --providers.swarm.refreshseconds=1
       - --providers.providersthrottleduration=100ms
-    ports: ["8000:8000"]
+    ports: ["8000:8000", "8001:8001"]
     volumes:
       - /usr:/usr:ro
       - ${TRAEFIK}:/traefik:ro

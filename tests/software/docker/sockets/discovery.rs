@@ -33,6 +33,9 @@ fn traefik_and_prometheus_find_services_and_follow_a_scale() {
         cluster.wait_answers(cluster.address(WORKER), 8000, &ids, PATIENCE);
     }
 
+    let ids = cluster.running("shop_plain").into_iter().map(|task| task.id).collect();
+    cluster.wait_answers(cluster.address(WORKER), 8001, &ids, PATIENCE);
+
     // One Prometheus runs on each worker, and sees that one's containers.
     let local = cluster.running("shop_web").into_iter().filter(|task| task.node == WORKER).count();
     let wanted = [("tasks", 3), ("services", 1), ("nodes", 3), ("containers", local)];

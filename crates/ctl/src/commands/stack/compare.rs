@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use cluster_client::{Client, Error};
 use cluster_compose::SourcePlace;
 use cluster_compose::stack::{
-    COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, ExternalKind, Stack, StackService, StoredFile,
+    COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, EXPOSE_LABEL, ExternalKind, Stack, StackService,
+    StoredFile,
 };
 use cluster_compose::values::port::written;
 use cluster_compose::values::secrets::kind_number;
@@ -296,12 +297,16 @@ pub fn wanted(
 /// The labels that a deploy adds for its own use are written only together with another change. Earlier releases did
 /// not write them, and a deploy of the same file must leave their services alone.
 fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
-    const KEYS: [&str; 2] = [DEPENDS_ON_LABEL, COMPOSE_RULES_LABEL];
-    if KEYS.iter().all(|key| spec.labels.get(*key) == before.labels.get(*key)) {
+    let mut keys = vec![DEPENDS_ON_LABEL, COMPOSE_RULES_LABEL];
+    // Where this release has written the service, a different `expose` is the user's change.
+    if [COMPOSE_RULES_LABEL, EXPOSE_LABEL].iter().all(|key| !before.labels.contains_key(*key)) {
+        keys.push(EXPOSE_LABEL);
+    }
+    if keys.iter().all(|key| spec.labels.get(*key) == before.labels.get(*key)) {
         return spec;
     }
     let mut kept = spec.clone();
-    for key in KEYS {
+    for key in keys {
         kept.labels.remove(key);
         kept.labels.extend(before.labels.get(key).map(|value| (key.to_owned(), value.clone())));
     }

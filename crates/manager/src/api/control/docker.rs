@@ -26,9 +26,13 @@ use self::grants::TaskGrants;
 use crate::context::Context;
 
 /// Of all tasks, through one manager.
-const CONNECTIONS_MAX: usize = 4096;
+const CONNECTIONS_MAX: usize = 6144;
 /// Of one task: more than its worker accepts, since this side learns of an end later.
-const TASK_CONNECTIONS_MAX: usize = 512;
+const TASK_CONNECTIONS_MAX: usize = 768;
+/// This many of all connections are reserved for tasks that have at most [`FEW_CONNECTIONS`], so that log collectors
+/// cannot lock out a proxy that only discovers services.
+const RESERVED_CONNECTIONS: usize = 2048;
+const FEW_CONNECTIONS: usize = 8;
 const PART_BYTES: usize = 32 << 10;
 const FIRST_WITHIN: Duration = Duration::from_secs(10);
 
@@ -94,10 +98,8 @@ impl DockerSockets {
     fn socket(&self, grants: &Arc<TaskGrants>) -> Result<Arc<TaskSocket>, Failure> {
         let mut sockets = lock(&self.sockets);
         match sockets.get(&grants.task).and_then(Weak::upgrade) {
-            Some(socket) if Arc::strong_count(&socket) > TASK_CONNECTIONS_MAX => {
-                Err(busy(TASK_CONNECTIONS_MAX))
-            }
-            Some(socket) => Ok(socket),
+            Some(socket) => check_share(Arc::strong_count(&socket), self.room.available_permits())
+                .map(|()| socket),
             None => {
                 sockets.retain(|_, socket| socket.strong_count() > 0);
                 let socket = Arc::new(TaskSocket::new(grants.clone()));
@@ -105,6 +107,17 @@ impl DockerSockets {
                 Ok(socket)
             }
         }
+    }
+}
+
+/// Checks that a task may have `held` connections while `free` ones remain for all tasks.
+fn check_share(held: usize, free: usize) -> Result<(), Failure> {
+    if held > TASK_CONNECTIONS_MAX {
+        Err(busy(TASK_CONNECTIONS_MAX))
+    } else if held > FEW_CONNECTIONS && free < RESERVED_CONNECTIONS {
+        Err(busy(CONNECTIONS_MAX - RESERVED_CONNECTIONS))
+    } else {
+        Ok(())
     }
 }
 
@@ -140,6 +153,25 @@ async fn outward(
         let has_more = from.read_buf(&mut data).await.is_ok_and(|bytes| bytes > 0);
         if !has_more || out.send(Ok(ServeDockerResponse { data })).await.is_err() {
             return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_with_many_connections_leave_room_for_others() {
+        let mut free = CONNECTIONS_MAX;
+        for task in 0..200 {
+            let held =
+                (1..=free).take_while(|held| check_share(*held, free - held).is_ok()).count();
+            assert!(
+                (FEW_CONNECTIONS..=TASK_CONNECTIONS_MAX).contains(&held),
+                "task {task}: {held}"
+            );
+            free -= held;
         }
     }
 }

@@ -27,6 +27,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LOADED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Workers asked for that. An archive is mostly loaded on all.
 const ASKED_MAX: usize = 200;
+/// Lists of containers in Docker's API wait for this.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Large images on slow disks.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -141,6 +143,22 @@ pub async fn list_images(
 ) -> Result<pb::ListImagesResponse, Failure> {
     let nodes = ask_nodes(context, &request.node, Ask::List(ListStored {}), ANSWER_TIMEOUT).await?;
     Ok(pb::ListImagesResponse { nodes })
+}
+
+pub async fn inspect_image(
+    context: &Context,
+    request: pb::InspectImageRequest,
+) -> Result<pb::InspectImageResponse, Failure> {
+    let node = lookup::node(&context.raft.view().state, &request.node)?.id;
+    let request = ImageRequest { ask: Some(Ask::Inspect(request.image)), ..Default::default() };
+    let mut answers =
+        context.dispatch.images.ask_everywhere(&[node], &request, INSPECT_TIMEOUT).await;
+    Ok(match answers.pop().and_then(|answer| answer.reply) {
+        Some(reply) => pb::InspectImageResponse { config: reply.config, error: reply.error },
+        None => {
+            pb::InspectImageResponse { config: None, error: "the worker did not answer".into() }
+        }
+    })
 }
 
 pub async fn remove_images(

@@ -73,3 +73,14 @@ fn missing_label_of_an_earlier_release_is_no_change() {
     let (ran, _manager) = run(with_services(old), &SHOP.replace("app:1", "app:2"), &["diff"]);
     assert!(ran.out.contains("depends-on"), "{}{}", ran.out, ran.err);
 }
+
+#[test]
+fn expose_changes_a_service_unless_an_earlier_release_may_have_ignored_it() {
+    let file = "services:\n  web:\n    image: web:1\n";
+    let (mut old, exposing) = (specs(file), format!("{file}    expose: [80]\n"));
+    let (ran, _manager) = run(with_services(old.clone()), &exposing, &["diff"]);
+    assert!(ran.out.contains("expose"), "{}{}", ran.out, ran.err);
+    old[0].labels.remove(COMPOSE_RULES_LABEL);
+    let (ran, _manager) = run(with_services(old), &exposing, &["diff"]);
+    assert!(ran.code == 0 && !ran.out.contains("service"), "{}{}", ran.out, ran.err);
+}

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::grants::TaskGrants;
 use crate::api::control::cluster::get_cluster;
-use crate::api::control::images::{list_images, resolve_image};
+use crate::api::control::images::{inspect_image, list_images, resolve_image};
 use crate::api::control::logins::set_login;
 use crate::api::control::managers::list_managers;
 use crate::api::control::networks::{create_network, list_networks, remove_network};
