@@ -155,6 +155,26 @@ fn top_shows_what_tasks_do_also_after_the_leader_and_a_worker_died() {
 }
 
 #[test]
+fn last_hour_counts_child_processes_that_were_killed_for_memory() {
+    let cluster = Cluster::bare("top-oom", 1, 1, |_| {});
+    load_busybox(cluster.lab());
+    let allocate = "/busybox dd if=/dev/zero of=/dev/null bs=200M count=1";
+    let script = format!("{allocate}; {allocate}; /busybox sleep 9999");
+    create(&cluster, "parent", &["--limit-memory", "32M"], &script);
+    for words in [&["top"][..], &["top", "parent"]] {
+        until("both kills", STEADY, || {
+            let table = cluster.good(words);
+            if table.contains(" 2 processes killed for memory") { Ok(()) } else { Err(table) }
+        });
+    }
+    let last_hour = &row(&cluster, &["top"], "parent").expect("a row")["last_hour"];
+    assert_eq!(
+        (last_hour["oom_kills"].as_u64(), last_hour["failures"].as_u64()),
+        (Some(2), Some(0))
+    );
+}
+
+#[test]
 fn the_terminal_is_as_it_was_however_the_screen_ends() {
     let cluster = Cluster::up("topscreen", 1, 1);
     cluster.serve_web(1);

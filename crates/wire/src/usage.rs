@@ -13,6 +13,7 @@ pub fn add(sum: &mut InUse, more: &InUse) {
         write_rate: sum.write_rate.saturating_add(more.write_rate),
         cpu_permille: sum.cpu_permille.max(more.cpu_permille),
         memory_permille: sum.memory_permille.max(more.memory_permille),
+        oom_kills_last_hour: sum.oom_kills_last_hour.saturating_add(more.oom_kills_last_hour),
     };
 }
 

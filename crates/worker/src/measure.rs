@@ -10,6 +10,7 @@
 mod containers;
 mod machine;
 mod mounts;
+mod oom_kills;
 mod usage;
 
 use std::path::Path;
@@ -27,6 +28,7 @@ use crate::{ingress, traffic};
 use containers::Container;
 use machine::Totals;
 use mounts::Mounts;
+use oom_kills::{OomKills, Reading};
 use usage::Round;
 pub use usage::{Io, NodeUsage, TaskUsage, Usage};
 
@@ -86,11 +88,18 @@ impl Meter {
     /// Takes the rounds. Never ends.
     pub async fn run(self) {
         let mut last: Option<Round> = None;
+        let mut kills = OomKills::default();
         loop {
             let began = Instant::now();
             if let Some(round) = self.round().await {
+                let readings = round.containers.iter().map(|container| Reading {
+                    task: container.task(),
+                    started_ms: container.counters.started_unix_ms,
+                    kills: container.counters.memory.oom_kills,
+                });
+                kills.record(readings, round.at_ms);
                 if let Some(last) = &last {
-                    self.0.usage.send_replace(Arc::new(round.since(last)));
+                    self.0.usage.send_replace(Arc::new(round.since(last, &kills)));
                 }
                 last = Some(round);
             }

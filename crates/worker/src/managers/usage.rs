@@ -85,7 +85,10 @@ fn report(usage: &Usage, by_task: bool) -> pb::Usage {
 
 fn of_task(task: &TaskUsage) -> InUse {
     let memory = (task.memory_bytes, task.memory_limit_bytes);
-    in_use((task.cpu_cores, task.cpu_limit_cores), memory, &task.io)
+    InUse {
+        oom_kills_last_hour: task.oom_kills_last_hour,
+        ..in_use((task.cpu_cores, task.cpu_limit_cores), memory, &task.io)
+    }
 }
 
 /// CPU and memory come with their limits.
@@ -102,6 +105,7 @@ fn in_use(cpu: (f64, Option<f64>), memory: (u64, Option<u64>), io: &Io) -> InUse
         write_rate: io.write,
         cpu_permille: permille(cpu.0, cpu.1),
         memory_permille: permille(memory.0 as f64, memory.1.map(|limit| limit as f64)),
+        oom_kills_last_hour: 0,
     }
 }
 
@@ -120,6 +124,7 @@ mod tests {
             cpu_limit_cores: Some(1.0),
             memory_bytes: 100 << 20,
             memory_limit_bytes: None,
+            oom_kills_last_hour: 0,
             io: Io { receive: 50_000, transmit: 900_000, read: 0, write: 20_000 },
         }
     }

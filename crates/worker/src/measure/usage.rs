@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use super::containers::Container;
 use super::machine::Totals;
 use super::mounts::Space;
+use super::oom_kills::OomKills;
 use super::{PERIOD, float};
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -27,6 +28,7 @@ pub struct TaskUsage {
     /// The working set.
     pub memory_bytes: u64,
     pub memory_limit_bytes: Option<u64>,
+    pub oom_kills_last_hour: u64,
     pub io: Io,
 }
 
@@ -64,7 +66,7 @@ pub struct Round {
 }
 
 impl Round {
-    pub fn since(&self, last: &Round) -> Usage {
+    pub fn since(&self, last: &Round, kills: &OomKills) -> Usage {
         let seconds = (self.at - last.at).as_secs_f64();
         let (now, before) = (&self.machine, &last.machine);
         let space = self.space.unwrap_or_default();
@@ -79,11 +81,18 @@ impl Round {
             load1: now.load1,
             io: now.io_since(before).per_second(seconds),
         };
-        let tasks = self.containers.iter().filter_map(|now| self.of_task(now, last, seconds));
+        let tasks =
+            self.containers.iter().filter_map(|now| self.of_task(now, last, seconds, kills));
         Usage { at_ms: self.at_ms, node, tasks: tasks.collect() }
     }
 
-    fn of_task(&self, now: &Container, last: &Round, seconds: f64) -> Option<TaskUsage> {
+    fn of_task(
+        &self,
+        now: &Container,
+        last: &Round,
+        seconds: f64,
+        kills: &OomKills,
+    ) -> Option<TaskUsage> {
         let found = last.containers.binary_search_by_key(&now.task(), Container::task);
         let (cpu_before, io_before, seconds) = match found.map(|at| &last.containers[at].counters) {
             Ok(before) => (before.cpu.total, self.io_of(before), seconds),
@@ -101,6 +110,7 @@ impl Round {
             cpu_limit_cores: limits.cpu_nanos.map(|nanos| float(nanos) / 1e9),
             memory_bytes: now.counters.memory.working_set,
             memory_limit_bytes: limits.memory_bytes,
+            oom_kills_last_hour: kills.last_hour(now.task()),
             io: self.io_of(&now.counters).minus(io_before).per_second(seconds),
         })
     }

@@ -146,11 +146,17 @@ fn rates((first, second): (u64, u64)) -> String {
     format!("{}/{} {unit}/s", shown(first), shown(second))
 }
 
-fn failures(FailuresView { failures, more, cause }: &FailuresView) -> String {
-    match (failures, more) {
+fn failures(FailuresView { failures, more, cause, oom_kills }: &FailuresView) -> String {
+    let failed = match (failures, more) {
         (0, _) => String::new(),
         (1, false) => format!("1 failure: {cause}"),
         (_, false) => format!("{failures} failures, last: {cause}"),
         (_, true) => format!("{failures}+ failures, last: {cause}"),
-    }
+    };
+    let killed = match oom_kills {
+        0 => return failed,
+        1 => "1 process killed for memory".to_owned(),
+        _ => format!("{oom_kills} processes killed for memory"),
+    };
+    if failed.is_empty() { killed } else { format!("{failed}; {killed}") }
 }
