@@ -1,5 +1,6 @@
 //! Alerts reach a real mail server and webhooks. What takes minutes or hours is tested with the planner.
 
+mod delivery;
 mod receivers;
 
 use std::collections::BTreeSet;

@@ -9,6 +9,7 @@ import email.policy
 import http.server
 import json
 import logging
+import os
 import ssl
 import sys
 import threading
@@ -40,7 +41,9 @@ class Webhook(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         is_first = name not in CALLED
         CALLED.add(name)
-        say(to=name, path=self.path, method=self.command, type=self.headers["Content-Type"], body=json.loads(body or "null"))
+        kind = self.headers["Content-Type"]
+        body = json.loads(body) if kind == "application/json" else body.decode()
+        say(to=name, path=self.path, method=self.command, type=kind, authorization=self.headers["Authorization"], body=body)
         if name == "silent" or name == "held" and is_first:
             threading.Event().wait()
         elif name == "limited" and is_first:
@@ -74,6 +77,9 @@ class Mailbox:
             return "550 5.7.1 Relaying denied"
         if address.startswith("left@"):
             return "550 5.1.1 User unknown"
+        if address.startswith("deferred@") and not os.path.exists(f"{FOLDER}/accept-deferred"):
+            say(to="deferred")
+            return "450 4.1.2 Recipient address rejected: Domain not found"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 

@@ -110,7 +110,7 @@ calls! {
     Read get_scraping: GetScrapingRequest -> pb::GetScrapingResponse;
     Write update_scraping: UpdateScrapingRequest -> pb::UpdateScrapingResponse;
     Read list_alerts: ListAlertsRequest -> pb::ListAlertsResponse;
-    Write create_alert_target: CreateAlertTargetRequest -> pb::CreateAlertTargetResponse;
+    Write create_alert_target: CreateAlertTargetRequest -> pb::CreateAlertTargetResponse, unless older: older::in_create_alert_target;
     Write remove_alert_target: RemoveAlertTargetRequest -> pb::RemoveAlertTargetResponse;
     Write test_alert_target: TestAlertTargetRequest -> pb::TestAlertTargetResponse;
     Write update_mail_settings: UpdateMailSettingsRequest -> pb::UpdateMailSettingsResponse;

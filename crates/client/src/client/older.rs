@@ -8,7 +8,7 @@ use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as types;
 use cluster_wire::releases::{
     CHANGES_LEASE, KNOWS_ROUTES, MONITORS, PROTECTS_VOLUMES, QUEUES_CHANGES, REPLACES_SERVICES,
-    RESTORES_SETS, SERVES_DOCKER, UNDERSTANDS,
+    RESTORES_SETS, SENDS_ALERT_HEADERS, SERVES_DOCKER, UNDERSTANDS,
 };
 use cluster_wire::{Code, Failure};
 
@@ -54,6 +54,12 @@ pub fn in_update(request: &pb::UpdateServiceRequest) -> Newer {
 
 pub fn in_update_cluster(request: &pb::UpdateClusterRequest) -> Newer {
     Newer(request.lease_ms.iter().map(|_| (CHANGES_LEASE, "lease".to_owned())).collect())
+}
+
+/// Older managers refuse unknown formats themselves.
+pub fn in_create_alert_target(request: &pb::CreateAlertTargetRequest) -> Newer {
+    let with_headers = request.target.iter().filter(|target| !target.header_secret.is_empty());
+    Newer(with_headers.map(|_| (SENDS_ALERT_HEADERS, "header_secret".to_owned())).collect())
 }
 
 pub fn in_logs(request: &pb::LogsRequest) -> Newer {
@@ -228,6 +234,17 @@ mod tests {
             types::ContainerSpec { options: Some(options.into()), ..Default::default() };
         let task = types::TaskSpec { container: Some(container), ..Default::default() };
         of_service(Some(&types::ServiceSpec { task: Some(task), ..Default::default() })).0
+    }
+
+    #[test]
+    fn header_secret_of_an_alert_target_is_not_sent_to_managers_that_would_ignore_it() {
+        let fields = |name: &str| {
+            let target = pb::AlertTarget { header_secret: name.into(), ..Default::default() };
+            in_create_alert_target(&pb::CreateAlertTargetRequest { target: Some(target) })
+        };
+        assert!(fields("").is_empty());
+        assert!(fields("token").check(SERVES_DOCKER).is_err());
+        fields("token").check(UNDERSTANDS).unwrap();
     }
 
     #[test]

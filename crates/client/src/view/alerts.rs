@@ -17,8 +17,10 @@ pub struct AlertTargetView {
     pub kind: String,
     /// Its scheme and host alone.
     pub url: String,
-    /// json, slack or discord
+    /// json, slack, discord, teams or text
     pub format: String,
+    /// The name of the secret with its HTTP headers, if it has one.
+    pub header_secret: Option<String>,
     pub recipients: Vec<String>,
     pub only: Vec<String>,
     pub only_when_down: bool,
@@ -79,6 +81,7 @@ impl From<pb::AlertTargetStatus> for AlertTargetView {
             kind: target.kind,
             url: target.url,
             format: target.format,
+            header_secret: Some(target.header_secret).filter(|name| !name.is_empty()),
             recipients: target.recipients,
             only: target.only,
             only_when_down: target.only_when_down,

@@ -37,6 +37,9 @@ pub struct TargetSpec {
     pub only_when_down: bool,
     /// Log lines in a message.
     pub lines: u32,
+    /// The name of a secret with HTTP headers for a webhook or an alive call.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub header_secret: Option<String>,
 }
 
 /// A `ca_pem` is trusted beside the CAs of the machine.
@@ -64,6 +67,8 @@ pub enum Format {
     Json,
     Slack,
     Discord,
+    Teams,
+    Text,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +101,15 @@ impl TargetSpec {
         !matches!(self.destination, Destination::Alive { .. })
     }
 
+    /// Whether managers before 0.4.0 would refuse or ignore a part of it.
+    pub(crate) fn needs_0_4(&self) -> bool {
+        self.header_secret.is_some()
+            || matches!(
+                self.destination,
+                Destination::Webhook { format: Format::Teams | Format::Text, .. }
+            )
+    }
+
     pub fn check(&self) -> Result<(), Invalid> {
         let refuse = |field: &str, problem: String| Err(Invalid { field: field.into(), problem });
         match &self.destination {
@@ -106,6 +120,12 @@ impl TargetSpec {
                 check_ca("ca", ca_pem)?;
             }
             Destination::Mail { recipients } => {
+                if self.header_secret.is_some() {
+                    return refuse(
+                        "header_secret",
+                        "mail has no HTTP headers; leave it out".into(),
+                    );
+                }
                 if !(1..=RECIPIENTS_MAX).contains(&recipients.len()) {
                     return refuse("recipients", format!("give 1 to {RECIPIENTS_MAX} addresses"));
                 }
@@ -133,6 +153,8 @@ impl Format {
             Format::Json => "json",
             Format::Slack => "slack",
             Format::Discord => "discord",
+            Format::Teams => "teams",
+            Format::Text => "text",
         }
     }
 }
@@ -141,10 +163,11 @@ impl FromStr for Format {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let mut all = [Format::Json, Format::Slack, Format::Discord].into_iter();
+        let mut all =
+            [Format::Json, Format::Slack, Format::Discord, Format::Teams, Format::Text].into_iter();
         all.find(|format| format.name() == text).ok_or_else(|| Invalid {
             field: "format".into(),
-            problem: "use json, slack or discord".into(),
+            problem: "use json, slack, discord, teams or text".into(),
         })
     }
 }

@@ -13,7 +13,7 @@ use crate::command::{Refusal, Reply};
 use crate::secrets::FileKind;
 use crate::validate::{self, Invalid};
 
-const KIND: &str = "alert target";
+pub(super) const KIND: &str = "alert target";
 const REASON_CHARS_MAX: usize = 300;
 
 impl Step<'_> {
@@ -24,7 +24,10 @@ impl Step<'_> {
     ) -> Result<Reply, Refusal> {
         let mut alerts = self.state.monitoring().alerts.clone();
         match change {
-            AlertChange::Create { name, spec } => create(&mut alerts, name, spec, at_ms)?,
+            AlertChange::Create { name, spec } => {
+                self.check_header_secret(spec.header_secret.as_deref())?;
+                create(&mut alerts, name, spec, at_ms)?;
+            }
             AlertChange::Remove { name } => remove(&mut alerts, name)?,
             AlertChange::SetMail(change) => self.set_mail(&mut alerts, change)?,
             AlertChange::Record(record) => take_record(&mut alerts, record)?,

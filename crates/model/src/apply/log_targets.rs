@@ -42,12 +42,7 @@ impl Step<'_> {
             let why = format!("a cluster has at most {TARGETS_MAX} log targets; remove one first");
             return Err(Refusal::NotNow(why));
         }
-        if let Some(secret) = &spec.header_secret {
-            let file = self.state.file(FileKind::Secret, secret);
-            let content = file.and_then(|file| file.contents.values().next_back());
-            let missing = || Refusal::NotFound { kind: "secret".into(), id: secret.clone() };
-            check_headers("header_secret", secret, content.ok_or_else(missing)?)?;
-        }
+        self.check_header_secret(spec.header_secret.as_deref())?;
         let is_service = self.state.service_named(&address.host).is_some();
         if is_service && log_target::published_port(self.state, &address).is_none() {
             let (host, port) = (&address.host, address.port);
@@ -63,19 +58,34 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Log targets that take their headers from this file, as refusals name them.
-    pub(super) fn log_targets_using(&self, kind: FileKind, name: &str) -> Vec<String> {
-        let uses_it = |(_, target): &(&String, &LogTarget)| {
-            kind == FileKind::Secret && target.spec.header_secret.as_deref() == Some(name)
-        };
-        let targets = self.state.monitoring().log_targets.iter();
-        targets.filter(uses_it).map(|(name, _)| format!("{KIND} {name}")).collect()
+    /// Checks that the secret, if one is named, exists and holds HTTP headers.
+    pub(super) fn check_header_secret(&self, name: Option<&str>) -> Result<(), Refusal> {
+        let Some(name) = name else { return Ok(()) };
+        let file = self.state.file(FileKind::Secret, name);
+        let content = file.and_then(|file| file.contents.values().next_back());
+        let missing = || Refusal::NotFound { kind: "secret".into(), id: name.to_owned() };
+        check_headers("header_secret", name, content.ok_or_else(missing)?)
+    }
+
+    /// Log targets and alert targets that take their headers from this file, as refusals name them.
+    pub(super) fn targets_using(&self, kind: FileKind, name: &str) -> Vec<String> {
+        let monitoring = self.state.monitoring();
+        let logs = monitoring
+            .log_targets
+            .iter()
+            .map(|(target, it)| (KIND, target, &it.spec.header_secret));
+        let alerts = monitoring.alerts.targets.iter();
+        logs.chain(alerts.map(|(target, it)| (super::alerts::KIND, target, &it.spec.header_secret)))
+            .filter(|(.., secret)| kind == FileKind::Secret && secret.as_deref() == Some(name))
+            .map(|(kind, target, _)| format!("{kind} {target}"))
+            .collect()
     }
 }
 
 pub(super) fn check_headers(field: &str, secret: &str, content: &Content) -> Result<(), Refusal> {
     log_target::headers(content.expose()).map(drop).map_err(|problem| {
-        let problem = format!("secret `{secret}` is for a log target, but {problem}");
+        let problem =
+            format!("secret `{secret}` must hold HTTP headers for a target, but {problem}");
         Refusal::Invalid(log_target::invalid(field, problem))
     })
 }

@@ -52,7 +52,7 @@ impl Step<'_> {
             return Ok(Reply::Done);
         }
         self.check_content(kind, present.template, content)?;
-        if !self.log_targets_using(kind, name).is_empty() {
+        if !self.targets_using(kind, name).is_empty() {
             check_headers("content", name, content)?;
         }
         let mut file = self.existing_file(kind, name)?.clone();
@@ -147,8 +147,8 @@ impl Step<'_> {
         if kind == FileKind::Secret && self.state.data_settings().backup_credentials == name {
             users.push("the cluster's backups");
         }
-        let log_targets = self.log_targets_using(kind, name);
-        users.extend(log_targets.iter().map(String::as_str));
+        let targets = self.targets_using(kind, name);
+        users.extend(targets.iter().map(String::as_str));
         if kind == FileKind::Secret && self.state.monitoring().alerts.mail.login == name {
             users.push("the cluster's mail server");
         }

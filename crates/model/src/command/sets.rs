@@ -6,7 +6,9 @@
 //! understand it; a manager that meets a newer one in its log stops rather than guess.
 
 use super::{Change, Command, ServiceChange};
+use crate::alerts::AlertChange;
 use crate::ingress::certificates::CertificateChange;
+use crate::monitoring::MonitoringChange;
 use crate::spec::ServiceSpec;
 use crate::task::{Moved, Reason};
 use crate::volume::VolumeSpec;
@@ -115,6 +117,10 @@ impl Command {
             | Command::ChangeIngress(_)
             | Command::ChangeCertificates(_) => OF_ROUTES,
             Command::ChangeData { change, .. } => set_of_data_change(change),
+            Command::ChangeMonitoring {
+                change: MonitoringChange::Alerts(AlertChange::Create { spec, .. }),
+                ..
+            } if spec.needs_0_4() => OF_0_4,
             Command::ChangeMonitoring { .. } | Command::RecordEvents { .. } => OF_MONITORING,
             Command::By { command, .. } => command.set().max(OF_MONITORING),
             Command::LabelFile { .. } => OF_0_3,

@@ -135,6 +135,9 @@ impl State {
         if self.data_settings().needs_tenth_format() {
             return FORMAT;
         }
+        if self.monitoring().alerts.targets.values().any(|target| target.spec.needs_0_4()) {
+            return FORMAT;
+        }
         let mut parts = self.volumes().flat_map(|(_, volume)| volume.parts.values());
         let needs_newest = |part: &crate::volume::Part| {
             part.replacement.is_some()

@@ -78,7 +78,13 @@ impl Watched {
         let url = Secret::new("https://chat.test".into());
         let destination = Destination::Webhook { url, format: Format::Json, ca_pem: String::new() };
         let only = only.iter().map(|filter| filter.parse().expect("a filter")).collect();
-        let spec = Box::new(TargetSpec { destination, only, only_when_down, lines: 10 });
+        let spec = Box::new(TargetSpec {
+            destination,
+            only,
+            only_when_down,
+            lines: 10,
+            header_secret: None,
+        });
         self.change(AlertChange::Create { name: name.into(), spec });
     }
 

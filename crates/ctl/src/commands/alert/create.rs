@@ -22,8 +22,8 @@ pub struct Args {
     #[arg(long, value_name = "URL")]
     webhook: Option<String>,
 
-    /// What the webhook takes [default: json]
-    #[arg(long, value_parser = ["json", "slack", "discord"], conflicts_with_all = ["mail", "alive"])]
+    /// Format of the request body; text suits ntfy [default: json]
+    #[arg(long, value_parser = ["json", "slack", "discord", "teams", "text"], conflicts_with_all = ["mail", "alive"])]
     format: Option<String>,
 
     /// Mail each message to this address, through the server of `cluster update --mail-server`; repeatable
@@ -37,6 +37,10 @@ pub struct Args {
     /// PEM file with the private CA of the URL's certificate
     #[arg(long, value_name = "FILE", conflicts_with = "mail")]
     ca: Option<PathBuf>,
+
+    /// Secret with one HTTP header a line, such as `Authorization: Bearer TOKEN`
+    #[arg(long, value_name = "SECRET", conflicts_with = "mail")]
+    header_secret: Option<String>,
 
     /// Only troubles of this stack or service, and of the nodes that ran it; repeatable
     #[arg(long, value_name = "stack=NAME|service=NAME")]
@@ -68,6 +72,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         only: args.only.clone(),
         only_when_down: args.when.as_deref() == Some("down"),
         lines: args.lines,
+        header_secret: args.header_secret.clone().unwrap_or_default(),
     };
     let mut client = invocation.client()?;
     let request = CreateAlertTargetRequest { target: Some(target) };
@@ -85,7 +90,11 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             .printer
             .say("warning: messages hold log lines, and http:// does not encrypt them");
     }
-    if args.format.is_none()
+    if url.starts_with("http://") && args.header_secret.is_some() {
+        invocation.printer.say("warning: credentials go to this target unencrypted; use https");
+    }
+    if kind == "webhook"
+        && args.format.is_none()
         && let Some(format) = expected_format(url)
     {
         invocation
@@ -105,9 +114,13 @@ fn names(only: &str, service: &Service) -> bool {
 }
 
 fn expected_format(url: &str) -> Option<&'static str> {
-    match url.strip_prefix("https://")?.split('/').next()? {
+    match url.strip_prefix("https://")?.split(['/', ':']).next()? {
         "hooks.slack.com" => Some("slack"),
         "discord.com" | "discordapp.com" => Some("discord"),
+        "ntfy.sh" => Some("text"),
+        host if host.ends_with(".logic.azure.com") || host.ends_with(".api.powerplatform.com") => {
+            Some("teams")
+        }
         _ => None,
     }
 }

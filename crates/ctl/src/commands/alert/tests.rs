@@ -15,6 +15,7 @@ fn a_target_has_one_destination_and_only_the_flags_that_suit_it() {
         "alert create ops",
         "alert create ops --webhook https://a.test --mail a@b.test",
         "alert create ops --mail a@b.test --format slack",
+        "alert create ops --mail a@b.test --header-secret token",
         "alert create ops --alive https://a.test --when down",
     ] {
         assert!(
@@ -33,9 +34,16 @@ fn a_target_has_one_destination_and_only_the_flags_that_suit_it() {
         (vec!["stack=shop".into()], true, Some(0))
     );
 
-    let (ran, _) =
-        run(Script::default(), &words("alert create ops --webhook https://discord.com/api/KEY"));
-    assert!(ran.err.contains("--format discord") && !ran.err.contains("KEY"), "{ran:?}");
+    for (host, format) in
+        [("discord.com", "discord"), ("ntfy.sh", "text"), ("a.westus.logic.azure.com:443", "teams")]
+    {
+        let line = format!("alert create ops --webhook https://{host}/KEY");
+        let (ran, _) = run(Script::default(), &words(&line));
+        assert!(
+            ran.err.contains(&format!("--format {format}")) && !ran.err.contains("KEY"),
+            "{ran:?}"
+        );
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Targets of alerts, the mail server, and the open troubles. The leader sends: see `leader::alerts`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster_daemon::chain;
@@ -87,7 +88,8 @@ pub async fn test_alert_target(
     let letter = Letter::test(&state, &name, context.clock.now_ms());
     let own = lookup::cluster(&state)?.managers.get(&context.node_id);
     let manager = own.map_or_else(|| context.node_id.to_string(), |own| own.name.clone());
-    let sending = Box::pin(async { Channel::open(route).await?.send(&letter).await });
+    let sending =
+        Box::pin(async { Channel::open(route).await?.send(&letter, &BTreeSet::new()).await });
     let late = |_| Err(Refused::new(&format!("no answer within {} s", TEST_PATIENCE.as_secs())));
     let failure =
         timeout(TEST_PATIENCE, sending).await.unwrap_or_else(late).err().map(|it| it.reason);
@@ -141,6 +143,7 @@ fn spec_from_pb(target: pb::AlertTarget) -> Result<TargetSpec, Failure> {
         only,
         only_when_down,
         lines,
+        header_secret,
     } = target;
     let has_url = kind != "mail";
     let foreign = [
@@ -165,11 +168,18 @@ fn spec_from_pb(target: pb::AlertTarget) -> Result<TargetSpec, Failure> {
         _ => return Err(invalid("kind", "use webhook, mail or alive")),
     };
     let only = only.iter().map(|filter| filter.parse()).collect::<Result<_, _>>()?;
-    Ok(TargetSpec { destination, only, only_when_down, lines: lines.unwrap_or(LINES_DEFAULT) })
+    let header_secret = Some(header_secret).filter(|name| !name.is_empty());
+    Ok(TargetSpec {
+        destination,
+        only,
+        only_when_down,
+        lines: lines.unwrap_or(LINES_DEFAULT),
+        header_secret,
+    })
 }
 
 fn status(alerts: &Alerts, name: &str, target: &Target) -> pb::AlertTargetStatus {
-    let TargetSpec { destination, only, only_when_down, lines } = &target.spec;
+    let TargetSpec { destination, only, only_when_down, lines, header_secret } = &target.spec;
     let (kind, url, format, recipients) = match destination {
         Destination::Webhook { url, format, .. } => {
             ("webhook", origin(url.expose()), format.name(), Vec::new())
@@ -187,6 +197,7 @@ fn status(alerts: &Alerts, name: &str, target: &Target) -> pb::AlertTargetStatus
         only: only.iter().map(ToString::to_string).collect(),
         only_when_down: *only_when_down,
         lines: Some(*lines),
+        header_secret: header_secret.clone().unwrap_or_default(),
     };
     let waiting = u32::try_from(alerts.waiting_for(name).count()).unwrap_or(u32::MAX);
     pb::AlertTargetStatus {

@@ -1,5 +1,6 @@
 //! The way to one target, whatever its kind.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster_daemon::{blocking, chain};
@@ -21,6 +22,7 @@ const REASON_CHARS_MAX: usize = 250;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Route {
     destination: Destination,
+    headers: Option<Content>,
     /// These two for mail only.
     mail: MailSettings,
     login: Option<Content>,
@@ -31,9 +33,21 @@ impl Route {
         let is_mail = matches!(spec.destination, Destination::Mail { .. });
         let mail =
             if is_mail { state.monitoring().alerts.mail.clone() } else { MailSettings::default() };
-        let secret = state.file(FileKind::Secret, &mail.login);
-        let login = secret.and_then(|secret| secret.contents.get(&secret.newest())).cloned();
-        Self { destination: spec.destination.clone(), mail, login }
+        let content = |name: &str| {
+            let secret = state.file(FileKind::Secret, name)?;
+            secret.contents.get(&secret.newest()).cloned()
+        };
+        let (login, headers) =
+            (content(&mail.login), spec.header_secret.as_deref().and_then(content));
+        Self { destination: spec.destination.clone(), headers, mail, login }
+    }
+
+    /// The mail addresses; a webhook has none.
+    pub fn recipients(&self) -> &[String] {
+        match &self.destination {
+            Destination::Mail { recipients } => recipients,
+            Destination::Webhook { .. } | Destination::Alive { .. } => &[],
+        }
     }
 
     pub fn is_alive_call(&self) -> bool {
@@ -47,14 +61,26 @@ pub struct Refused {
     /// Never with more of a URL than its host.
     pub reason: String,
     pub retry_after: Option<Duration>,
-    /// It might take another.
-    pub is_about_content: bool,
+    pub scope: RefusalScope,
+}
+
+/// What a refusal applies to, which decides what else can be sent before it is retried.
+#[derive(Debug)]
+pub enum RefusalScope {
+    Target,
+    /// The target may accept other messages.
+    Message,
+    /// The mail server refused some recipients. Those in neither list were refused temporarily.
+    Recipients {
+        accepted: Vec<String>,
+        rejected: Vec<String>,
+    },
 }
 
 impl Refused {
     pub fn new(reason: &str) -> Self {
         let reason = shortened(&one_line(reason), REASON_CHARS_MAX);
-        Self { reason, retry_after: None, is_about_content: false }
+        Self { reason, retry_after: None, scope: RefusalScope::Target }
     }
 }
 
@@ -80,10 +106,11 @@ impl Channel {
     pub async fn open(route: Route) -> Result<Self, Refused> {
         let opening = blocking(move || match &route.destination {
             Destination::Webhook { url, format, ca_pem } => {
-                Webhook::new(url.expose(), Some(*format), ca_pem).map(Self::Webhook)
+                Webhook::new(url.expose(), Some(*format), ca_pem, route.headers.as_ref())
+                    .map(Self::Webhook)
             }
             Destination::Alive { url, ca_pem } => {
-                Webhook::new(url.expose(), None, ca_pem).map(Self::Webhook)
+                Webhook::new(url.expose(), None, ca_pem, route.headers.as_ref()).map(Self::Webhook)
             }
             Destination::Mail { recipients } => {
                 let mailer = Mailer::new(&route.mail, route.login.as_ref(), recipients)?;
@@ -94,10 +121,11 @@ impl Channel {
         opened.map_err(|error| Refused::new(&chain(error.as_ref())))
     }
 
-    pub async fn send(&self, letter: &Letter) -> Result<(), Refused> {
+    /// Mail goes to the target's recipients except `skipped`.
+    pub async fn send(&self, letter: &Letter, skipped: &BTreeSet<String>) -> Result<(), Refused> {
         match self {
             Self::Webhook(webhook) => webhook.send(letter).await,
-            Self::Mail(mailer) => mailer.send(letter).await,
+            Self::Mail(mailer) => mailer.send(letter, skipped).await,
         }
     }
 }

@@ -3,6 +3,8 @@
 //! *On failure* it tries again after 1 s at first and 5 min at last, or when the target says. The planner gives a
 //! message up after an hour.
 
+mod rounds;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +12,10 @@ use std::time::Duration;
 use cluster_daemon::Backoff;
 use cluster_model::alerts::{AlertChange, Message};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::channel::{Channel, Refused, Route};
+use self::rounds::Rounds;
+use super::channel::{Channel, RefusalScope, Refused, Route};
 use super::lines::Lines;
 use super::{Letter, change};
 use crate::context::Context;
@@ -41,46 +44,83 @@ impl Courier {
         if self.route.is_alive_call() {
             return self.call_while_alive().await;
         }
-        // Those whose content the target did not take must not hold up the others.
-        let mut disliked = BTreeSet::new();
+        let mut rounds = Rounds::new(self.route.recipients());
+        let mut round_backoff = Backoff::new(RETRY_FIRST, RETRY_LAST);
+        let mut next_round = None;
         loop {
-            let Some((message, most)) = self.next(&mut disliked) else {
-                // All was given up, and the next message begins with short pauses.
-                self.backoff.reset();
-                if wake.changed().await.is_err() {
-                    return;
-                }
+            let (waiting, lines_max) = self.waiting();
+            let ids: Vec<u64> = waiting.iter().map(|message| message.id).collect();
+            if let Some((id, skipped)) = rounds.next_attempt(&ids)
+                && let Some(message) = waiting.iter().find(|message| message.id == id)
+            {
+                let lines = if lines_max > 0 {
+                    lines.of(&self.context, message).await
+                } else {
+                    Arc::default()
+                };
+                let lines = &lines[lines.len().saturating_sub(lines_max)..];
+                let letter =
+                    self.context.raft.look(|view| Letter::new(&view.state, message, lines));
+                self.attempt(&letter, &skipped, &mut rounds).await;
                 continue;
-            };
-            let lines =
-                if most > 0 { lines.of(&self.context, &message).await } else { Arc::default() };
-            let lines = &lines[lines.len().saturating_sub(most)..];
-            let letter = self.context.raft.look(|view| Letter::new(&view.state, &message, lines));
-            match self.send(&letter).await {
-                Ok(()) => self.delivered(Some(message.id)).await,
-                Err(refused) => {
-                    let may_go_on = refused.is_about_content && refused.retry_after.is_none();
-                    disliked.extend(refused.is_about_content.then_some(message.id));
-                    let wait = self.failed(refused).await;
-                    let has_other = || {
-                        let state = self.context.raft.view().state;
-                        let mut waiting = state.monitoring().alerts.waiting_for(&self.name);
-                        may_go_on && waiting.any(|message| !disliked.contains(&message.id))
-                    };
-                    pause(wait, &mut wake, has_other).await;
-                }
             }
+            self.backoff.reset();
+            let woken = if waiting.is_empty() {
+                round_backoff.reset();
+                wake.changed().await
+            } else {
+                let delay = || Instant::now() + round_backoff.next_delay().max(RETRY_FIRST);
+                match timeout_at(*next_round.get_or_insert_with(delay), wake.changed()).await {
+                    // A new message joins the current round.
+                    Ok(Ok(())) => continue,
+                    other => other.unwrap_or(Ok(())),
+                }
+            };
+            if woken.is_err() {
+                return;
+            }
+            next_round = None;
+            rounds.begin_next();
         }
     }
 
-    /// With how many lines it may have.
-    fn next(&self, disliked: &mut BTreeSet<u64>) -> Option<(Arc<Message>, usize)> {
-        let state = self.context.raft.view().state;
-        let alerts = &state.monitoring().alerts;
-        let waiting = || alerts.waiting_for(&self.name);
-        disliked.retain(|id| waiting().any(|message| message.id == *id));
-        let message = waiting().min_by_key(|message| disliked.contains(&message.id))?;
-        Some((message.clone(), alerts.targets.get(&self.name)?.spec.lines as usize))
+    /// Returns the target's waiting messages, and how many log lines each may have.
+    fn waiting(&self) -> (Vec<Arc<Message>>, usize) {
+        self.context.raft.look(|view| {
+            let alerts = &view.state.monitoring().alerts;
+            let lines = alerts.targets.get(&self.name).map_or(0, |target| target.spec.lines);
+            (alerts.waiting_for(&self.name).cloned().collect(), lines as usize)
+        })
+    }
+
+    /// Sends a message and records the result. If the whole target needs a pause, this includes it.
+    async fn attempt(&mut self, letter: &Letter, skipped: &BTreeSet<String>, rounds: &mut Rounds) {
+        let id = letter.message.id;
+        let Err(refused) = self.send(letter, skipped).await else {
+            if rounds.record_success(id) {
+                self.delivered(Some(id)).await;
+            }
+            return;
+        };
+        match &refused.scope {
+            RefusalScope::Target => {}
+            RefusalScope::Message => rounds.postpone(id),
+            RefusalScope::Recipients { accepted, rejected } => {
+                if rounds.record(id, accepted, rejected) {
+                    tracing::warn!(
+                        reason = refused.reason,
+                        "an alert reached only some of its recipients"
+                    );
+                    return self.delivered(Some(id)).await;
+                }
+            }
+        }
+        let needs_pause =
+            matches!(refused.scope, RefusalScope::Target) || refused.retry_after.is_some();
+        let wait = self.failed(refused).await;
+        if needs_pause {
+            sleep(wait).await;
+        }
     }
 
     async fn call_while_alive(mut self) {
@@ -93,7 +133,7 @@ impl Courier {
             let is_failing = self.recorded_failure().is_some();
             let letter = Letter::test(&view.state, &self.name, self.context.clock.now_ms());
             drop(view);
-            let wait = match self.send(&letter).await {
+            let wait = match self.send(&letter, &BTreeSet::new()).await {
                 Ok(()) => {
                     if is_failing {
                         self.delivered(None).await;
@@ -107,12 +147,12 @@ impl Courier {
         }
     }
 
-    async fn send(&mut self, letter: &Letter) -> Result<(), Refused> {
+    async fn send(&mut self, letter: &Letter, skipped: &BTreeSet<String>) -> Result<(), Refused> {
         let channel = match self.channel.take() {
             Some(channel) => channel,
             None => Channel::open(self.route.clone()).await?,
         };
-        self.channel.insert(channel).send(letter).await
+        self.channel.insert(channel).send(letter, skipped).await
     }
 
     fn recorded_failure(&self) -> Option<String> {
@@ -134,9 +174,10 @@ impl Courier {
 
     /// Returns how long to wait.
     async fn failed(&mut self, refused: Refused) -> Duration {
-        let Refused { reason, retry_after, .. } = refused;
+        let Refused { reason, retry_after, scope } = refused;
         // To be asked to slow down once is no failure.
-        let is_failure = retry_after.is_none() || self.backoff.attempts() > 0;
+        let is_throttled = retry_after.is_some() && matches!(scope, RefusalScope::Target);
+        let is_failure = !is_throttled || self.backoff.attempts() > 0;
         if is_failure && self.recorded_failure().as_ref() != Some(&reason) {
             tracing::warn!(name = self.name, reason, "an alert target is not reached");
             // The next attempt records it otherwise.
@@ -146,37 +187,5 @@ impl Courier {
         }
         let asked = retry_after.unwrap_or_default().clamp(RETRY_FIRST, RETRY_AFTER_MAX);
         self.backoff.next_delay().max(asked)
-    }
-}
-
-/// Ends early once there is something else to send.
-async fn pause(wait: Duration, wake: &mut watch::Receiver<()>, has_other: impl Fn() -> bool) {
-    let other = async {
-        while wake.changed().await.is_ok() {
-            if has_other() {
-                return;
-            }
-        }
-        std::future::pending().await
-    };
-    timeout(wait, other).await.unwrap_or_default();
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt as _;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn only_another_message_ends_the_pause_after_one_that_was_not_taken() {
-        let (waker, mut wake) = watch::channel(());
-        for has_other in [false, true] {
-            waker.send_replace(());
-            assert_eq!(
-                pause(RETRY_LAST, &mut wake, || has_other).now_or_never().is_some(),
-                has_other
-            );
-        }
     }
 }

@@ -1,5 +1,6 @@
 //! Messages by mail: plain text, and only over TLS, so a server that offers no STARTTLS gets nothing.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -17,7 +18,7 @@ use lettre::transport::smtp::extension::ClientId;
 use lettre::{Address, Message};
 use tokio::time::timeout;
 
-use super::channel::{Refused, certificate_fix};
+use super::channel::{RefusalScope, Refused, certificate_fix};
 use super::{Letter, render};
 
 /// For the whole exchange. It has about ten round trips, and some servers delay their greeting on purpose.
@@ -28,6 +29,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// What servers answer to a message that is too large or looks like spam.
 const ABOUT_CONTENT: [u16; 2] = [552, 554];
+/// The server closes the connection, whichever command it answers.
+const CLOSING: u16 = 421;
+
+#[derive(Default)]
+struct RecipientReplies {
+    accepted: Vec<String>,
+    errors: Vec<(String, Error)>,
+}
 
 pub struct Mailer {
     server: (String, u16),
@@ -76,30 +85,32 @@ impl Mailer {
         })
     }
 
-    /// A recipient that the server rejects for good, such as somebody who has left, keeps no other from the mail. Only
-    /// a test fails then, since another attempt would bring the others a copy.
-    pub async fn send(&self, letter: &Letter) -> Result<(), Refused> {
+    /// A reply to `RCPT` applies to that recipient alone, so the others get the mail even if this returns an error.
+    pub async fn send(&self, letter: &Letter, skipped: &BTreeSet<String>) -> Result<(), Refused> {
         let message = self.compose(letter).map_err(|error| Refused::new(&error.to_string()))?;
         let late = |_| {
             Refused::new(&format!("the mail server did not answer within {} s", TIMEOUT.as_secs()))
         };
         let exchange = Box::pin(async {
             let mut connection = self.connect().await?;
-            let rejected = self.hand_over(&mut connection, &message.formatted()).await;
-            Ok::<_, Error>((connection, rejected))
+            let replies = self.hand_over(&mut connection, &message.formatted(), skipped).await;
+            Ok::<_, Error>((connection, replies))
         });
         let exchanged = timeout(TIMEOUT, exchange).await.map_err(late)?;
-        let (mut connection, rejected) = exchanged.map_err(|error| refused(&error))?;
+        let (mut connection, replies) = exchanged.map_err(|error| refused(&error))?;
         let _ = timeout(QUIT_TIMEOUT, Box::pin(connection.abort())).await;
-        let rejected = rejected.map_err(|error| refused(&error))?;
-        let Some((_, first)) = rejected.first() else { return Ok(()) };
-        let names: Vec<String> = rejected.iter().map(|(address, _)| address.to_string()).collect();
+        let RecipientReplies { accepted, mut errors } = replies.map_err(|error| refused(&error))?;
+        // Temporary refusals come first, because they are why the message still waits.
+        errors.sort_by_key(|(_, error)| error.is_permanent());
+        let Some((_, first)) = errors.first() else { return Ok(()) };
+        let names: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
         let reason = format!("no mail for {}: {}", names.join(", "), refused(first).reason);
-        if letter.message.phase == Phase::Test || rejected.len() == self.recipients.len() {
-            return Err(Refused::new(&reason));
-        }
-        tracing::warn!(reason, "an alert reached only some of its recipients");
-        Ok(())
+        let permanent = errors.into_iter().filter(|(_, error)| error.is_permanent());
+        let rejected = permanent.map(|(address, _)| address).collect();
+        Err(Refused {
+            scope: RefusalScope::Recipients { accepted, rejected },
+            ..Refused::new(&reason)
+        })
     }
 
     async fn connect(&self) -> Result<AsyncSmtpConnection, Error> {
@@ -118,26 +129,29 @@ impl Mailer {
         Ok(connection)
     }
 
-    /// Returns the recipients that are rejected for good. Addresses and `mail` are ASCII, so no extension is needed.
+    /// Addresses and `mail` are ASCII, so no extension is needed.
     async fn hand_over(
         &self,
         connection: &mut AsyncSmtpConnection,
         mail: &[u8],
-    ) -> Result<Vec<(Address, Error)>, Error> {
+        skipped: &BTreeSet<String>,
+    ) -> Result<RecipientReplies, Error> {
         connection.command(Mail::new(Some(self.from.clone()), Vec::new())).await?;
-        let mut rejected = Vec::new();
-        for recipient in &self.recipients {
+        let mut replies = RecipientReplies::default();
+        for recipient in self.recipients.iter().filter(|it| !skipped.contains(&it.to_string())) {
             match connection.command(Rcpt::new(recipient.clone(), Vec::new())).await {
-                Ok(_) => {}
-                Err(error) if error.is_permanent() => rejected.push((recipient.clone(), error)),
+                Ok(_) => replies.accepted.push(recipient.to_string()),
+                Err(error) if error.status().is_some_and(|code| u16::from(code) != CLOSING) => {
+                    replies.errors.push((recipient.to_string(), error));
+                }
                 Err(error) => return Err(error),
             }
         }
-        if rejected.len() < self.recipients.len() {
+        if !replies.accepted.is_empty() {
             connection.command(Data).await?;
             connection.message(mail).await?;
         }
-        Ok(rejected)
+        Ok(replies)
     }
 
     fn compose(&self, letter: &Letter) -> Result<Message, lettre::error::Error> {
@@ -180,8 +194,7 @@ fn refused(error: &Error) -> Refused {
             format!("no mail was sent: {cause}{fix}")
         }
     };
-    Refused {
-        is_about_content: code.is_some_and(|code| ABOUT_CONTENT.contains(&code)),
-        ..Refused::new(&reason)
-    }
+    let is_about_content = code.is_some_and(|code| ABOUT_CONTENT.contains(&code));
+    let scope = if is_about_content { RefusalScope::Message } else { RefusalScope::Target };
+    Refused { scope, ..Refused::new(&reason) }
 }

@@ -5,13 +5,15 @@
 use std::time::{Duration, SystemTime};
 
 use cluster_model::alerts::Format;
+use cluster_model::log_target;
+use cluster_model::secrets::Content;
 use cluster_model::validate::Invalid;
-use http::StatusCode;
-use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, TRANSFER_ENCODING};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use reqwest::Url;
 use rustls::RootCertStore;
 
-use super::channel::{Refused, certificate_fix};
+use super::channel::{RefusalScope, Refused, certificate_fix};
 use super::{Letter, render};
 use crate::leader::https;
 
@@ -19,12 +21,13 @@ use crate::leader::https;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 4096;
 const EXPLANATION_BYTES_MAX: usize = 80;
-/// A shorter part of a URL is no credential.
+/// A shorter part of a URL or header is no credential.
 const CREDENTIAL_BYTES_MIN: usize = 8;
 
 pub struct Webhook {
     client: reqwest::Client,
     url: Url,
+    headers: HeaderMap,
     /// None: it is only called.
     format: Option<Format>,
 }
@@ -46,7 +49,12 @@ pub fn origin(text: &str) -> String {
 
 impl Webhook {
     /// Blocking.
-    pub fn new(url: &str, format: Option<Format>, ca_pem: &str) -> anyhow::Result<Self> {
+    pub fn new(
+        url: &str,
+        format: Option<Format>,
+        ca_pem: &str,
+        header_secret: Option<&Content>,
+    ) -> anyhow::Result<Self> {
         let mut url = parse_url(url).map_err(|invalid| anyhow::anyhow!("{invalid}"))?;
         // Otherwise Discord reports success before it has stored the message.
         if format == Some(Format::Discord) && url.query_pairs().all(|(key, _)| key != "wait") {
@@ -56,18 +64,22 @@ impl Webhook {
             if url.scheme() == "https" { https::roots(ca_pem)? } else { RootCertStore::empty() };
         // Messages are rare, and a connection that has waited so long may be dead.
         let client = https::builder(roots)?.timeout(TIMEOUT).pool_max_idle_per_host(0).build()?;
-        Ok(Self { client, url, format })
+        let headers = parse_headers(header_secret.map_or(&[], |secret| secret.expose()))?;
+        Ok(Self { client, url, headers, format })
     }
 
     pub async fn send(&self, letter: &Letter) -> Result<(), Refused> {
         let request = match self.format {
             None => self.client.get(self.url.clone()),
             Some(format) => {
-                let request =
-                    self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/json");
-                request.body(render::body(letter, format).to_string())
+                let request = self
+                    .client
+                    .post(self.url.clone())
+                    .header(CONTENT_TYPE, render::content_type(format));
+                request.body(render::body(letter, format))
             }
         };
+        let request = request.headers(self.headers.clone());
         let response = request.send().await.map_err(|error| Refused::new(&unreached(error)))?;
         let status = response.status();
         if status.is_success() {
@@ -80,19 +92,32 @@ impl Webhook {
         let retry_after = retry_after.and_then(|it| https::retry_after(it, SystemTime::now()));
         let answer =
             https::body(response, ANSWER_BYTES_MAX).await.ok().flatten().unwrap_or_default();
-        let why = explanation(&answer, &self.url).map(|why| format!(": {why}")).unwrap_or_default();
-        let is_about_content = matches!(
-            status,
+        let why = explanation(&answer, &self.url, &self.headers)
+            .map(|why| format!(": {why}"))
+            .unwrap_or_default();
+        let scope = match status {
             StatusCode::BAD_REQUEST
-                | StatusCode::PAYLOAD_TOO_LARGE
-                | StatusCode::UNPROCESSABLE_ENTITY
-        );
-        Err(Refused {
-            retry_after,
-            is_about_content,
-            ..Refused::new(&format!("HTTP {status}{why}"))
-        })
+            | StatusCode::PAYLOAD_TOO_LARGE
+            | StatusCode::UNPROCESSABLE_ENTITY => RefusalScope::Message,
+            _ => RefusalScope::Target,
+        };
+        Err(Refused { retry_after, scope, ..Refused::new(&format!("HTTP {status}{why}")) })
     }
+}
+
+fn parse_headers(secret: &[u8]) -> anyhow::Result<HeaderMap> {
+    let parsed = log_target::headers(secret)
+        .map_err(|problem| anyhow::anyhow!("the header secret {problem}"))?;
+    let mut headers = HeaderMap::new();
+    for (name, value) in parsed {
+        let (name, mut value) = (HeaderName::try_from(name)?, HeaderValue::try_from(value)?);
+        value.set_sensitive(true);
+        // A fixed length, copied from an example request, would truncate messages.
+        if name != CONTENT_LENGTH && name != TRANSFER_ENCODING {
+            headers.try_append(name, value)?;
+        }
+    }
+    Ok(headers)
 }
 
 fn unreached(error: reqwest::Error) -> String {
@@ -104,16 +129,23 @@ fn unreached(error: reqwest::Error) -> String {
     format!("{cause}{fix}")
 }
 
-/// Slack explains itself in a word, Discord in a field. Other servers' pages may repeat the URL.
-fn explanation(answer: &[u8], url: &Url) -> Option<String> {
+/// Slack explains itself in a word, Discord in a field. Other servers' pages may repeat the URL or a header.
+fn explanation(answer: &[u8], url: &Url, headers: &HeaderMap) -> Option<String> {
     let text = match serde_json::from_slice::<serde_json::Value>(answer) {
         Ok(json) => json.get("message")?.as_str()?.to_owned(),
         Err(_) => str::from_utf8(answer).ok()?.trim().to_owned(),
     };
     let is_of_words = |c: char| c.is_ascii_alphabetic() || " _.".contains(c);
-    let mut parts = url.as_str().split(|c: char| !c.is_ascii_alphanumeric());
+    let values = || headers.values().filter_map(|value| value.to_str().ok());
+    let repeats_token = values()
+        .filter_map(|value| value.split_whitespace().last())
+        .any(|token| text.contains(token));
+    let mut parts = values()
+        .chain([url.as_str()])
+        .flat_map(|secret| secret.split(|c: char| !c.is_ascii_alphanumeric()));
     let is_harmless = (1..=EXPLANATION_BYTES_MAX).contains(&text.len())
         && text.chars().all(is_of_words)
+        && !repeats_token
         && !parts.any(|part| part.len() >= CREDENTIAL_BYTES_MIN && text.contains(part));
     is_harmless.then_some(text)
 }
@@ -126,7 +158,9 @@ mod tests {
     fn no_more_of_a_url_is_shown_than_scheme_and_host() {
         let text = "https://anna:hunter2@chat.test:8443/hooks/abcdefghij?key=klmnopqrst";
         assert_eq!(origin(text), "https://chat.test:8443");
-        let explained = |answer: &str| explanation(answer.as_bytes(), &parse_url(text).unwrap());
+        let headers = parse_headers(b"Authorization: Bearer tk_abc").unwrap();
+        let explained =
+            |answer: &str| explanation(answer.as_bytes(), &parse_url(text).unwrap(), &headers);
         assert_eq!(explained("channel_is_archived").unwrap(), "channel_is_archived");
         assert_eq!(
             explained(r#"{"message": "Unknown Webhook", "code": 10015}"#).unwrap(),
@@ -136,6 +170,7 @@ mod tests {
             "Cannot POST /hooks/abcdefghij",
             "no hook abcdefghij",
             "bad key klmnopqrst",
+            "unknown token tk_abc",
             "<html>",
             "",
         ] {

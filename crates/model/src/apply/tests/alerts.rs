@@ -14,7 +14,13 @@ fn change(fixture: &mut Fixture, change: AlertChange) -> Result<(), String> {
 }
 
 fn create(fixture: &mut Fixture, name: &str, destination: Destination) -> Result<(), String> {
-    let spec = TargetSpec { destination, only: Vec::new(), only_when_down: false, lines: 10 };
+    let spec = TargetSpec {
+        destination,
+        only: Vec::new(),
+        only_when_down: false,
+        lines: 10,
+        header_secret: None,
+    };
     change(fixture, AlertChange::Create { name: name.into(), spec: Box::new(spec) })
 }
 
@@ -107,4 +113,29 @@ fn a_record_is_taken_once_and_its_message_stays_until_all_have_it() {
         change(&mut fixture, AlertChange::Remove { name: name.into() }).unwrap();
     }
     assert_eq!(alerts(&fixture).outbox, []);
+}
+
+#[test]
+fn only_targets_with_new_formats_or_headers_exclude_older_managers() {
+    let command = |format, header_secret| {
+        let url = Secret::new("https://chat.test/key".into());
+        let destination = Destination::Webhook { url, format, ca_pem: String::new() };
+        let spec = TargetSpec {
+            destination,
+            only: Vec::new(),
+            only_when_down: false,
+            lines: 0,
+            header_secret,
+        };
+        let create = AlertChange::Create { name: "ops".into(), spec: Box::new(spec) };
+        Command::ChangeMonitoring { change: MonitoringChange::Alerts(create), at_ms: 7 }
+    };
+    assert_eq!(command(Format::Json, Some("token".into())).set(), 12);
+    for (format, set, state_format) in
+        [(Format::Slack, 10, 9), (Format::Teams, 12, 10), (Format::Text, 12, 10)]
+    {
+        let mut fixture = Fixture::default();
+        fixture.apply(command(format, None)).unwrap();
+        assert_eq!((command(format, None).set(), fixture.state.format()), (set, state_format));
+    }
 }

@@ -126,7 +126,13 @@ fn record(version: u64) -> AlertChange {
 fn of_alerts() -> [(&'static str, AlertChange); 8] {
     let create = |name: &str, destination, only, lines| AlertChange::Create {
         name: name.into(),
-        spec: Box::new(TargetSpec { destination, only, only_when_down: lines > 0, lines }),
+        spec: Box::new(TargetSpec {
+            destination,
+            only,
+            only_when_down: lines > 0,
+            lines,
+            header_secret: None,
+        }),
     };
     let (url, ca_pem) = (|| secret("https://chat.test/hook"), String::new);
     let mail = MailChange {
@@ -211,6 +217,22 @@ fn create_unkept() -> Command {
     command
 }
 
+fn create_webhook(format: Format, header_secret: Option<String>) -> Command {
+    let url = secret("https://chat.test/hook");
+    let destination = Destination::Webhook { url, format, ca_pem: String::new() };
+    let spec = TargetSpec {
+        destination,
+        only: Vec::new(),
+        only_when_down: false,
+        lines: 0,
+        header_secret,
+    };
+    change(MonitoringChange::Alerts(AlertChange::Create {
+        name: "hook".into(),
+        spec: Box::new(spec),
+    }))
+}
+
 pub fn commands() -> Vec<(&'static str, Command)> {
     let others = [
         ("scraping-revoke", ScrapingChange::Revoke),
@@ -220,6 +242,10 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         .into_iter()
         .chain(others.map(|(name, it)| (name, change(MonitoringChange::Scraping(it)))))
         .chain([("create-service-keep-off", create_unkept())])
+        .chain([
+            ("alerts-create-teams", create_webhook(Format::Teams, None)),
+            ("alerts-create-text-headers", create_webhook(Format::Text, Some("token".into()))),
+        ])
         .collect()
 }
 
