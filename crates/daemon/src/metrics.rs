@@ -21,7 +21,7 @@ pub use exposition::{Exposition, Labels};
 pub use histogram::Histogram;
 
 /// What a name ends with, before a counter's `_total`: a base unit, the things that are counted, or a state.
-const UNITS: [&str; 19] = [
+const UNITS: &[&str] = &[
     "bytes",
     "seconds",
     "ratio",
@@ -29,6 +29,8 @@ const UNITS: [&str; 19] = [
     "connections",
     "entries",
     "failures",
+    "gaps",
+    "lines",
     "nodes",
     "panics",
     "requests",
@@ -38,7 +40,10 @@ const UNITS: [&str; 19] = [
     "index",
     "term",
     "info",
+    "failed",
     "leader",
+    "missing",
+    "overdue",
     "paused",
     "up",
 ];

@@ -26,6 +26,11 @@ impl Leaf {
         self.not_before.saturating_add(BACKDATE.as_secs())
     }
 
+    /// Returns the expiry if even the latest moment for a renewal has passed.
+    pub fn expiry_if_overdue(&self, now_unix: u64) -> Option<u64> {
+        (now_unix > renew_at(self.not_before, self.not_after, 1.0)).then_some(self.not_after)
+    }
+
     /// Whether it ends no later than one that is made now for so many seconds, or was itself made for no
     /// more: whoever signs may have a clock that is a little ahead.
     pub fn ends_in_time(&self, validity_s: u64, now_unix: u64) -> bool {
@@ -51,6 +56,8 @@ mod tests {
         assert!(leaf.ends_in_time(24 * hour, made - 600), "a holder whose clock is behind");
         assert!(!leaf.ends_in_time(hour, made), "the cluster wants shorter ones now");
         assert!(leaf.ends_in_time(hour, made + 23 * hour), "then it is as good as a new one");
+        assert_eq!(leaf.expiry_if_overdue(made + 19 * hour), None);
+        assert_eq!(leaf.expiry_if_overdue(made + 20 * hour), Some(made + 24 * hour));
     }
 
     #[test]

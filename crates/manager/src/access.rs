@@ -86,6 +86,7 @@ pub const TABLE: &[(&str, Admit)] = &[
     ("/cluster.control.v1.Control/GetScraping", ADMIN),
     ("/cluster.control.v1.Control/UpdateScraping", ADMIN),
     ("/cluster.control.v1.Control/ListAlerts", ADMIN),
+    ("/cluster.control.v1.Control/ListWarnings", ADMIN),
     ("/cluster.control.v1.Control/CreateAlertTarget", ADMIN),
     ("/cluster.control.v1.Control/RemoveAlertTarget", ADMIN),
     ("/cluster.control.v1.Control/TestAlertTarget", ADMIN),

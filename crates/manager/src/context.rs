@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cluster_daemon::Background;
 use cluster_daemon::metrics::Registry;
-use cluster_identity::TlsIdentity;
+use cluster_identity::{TlsIdentity, now_unix};
 use cluster_model::volume::change::DataChange;
 use cluster_model::{Command, NodeId, Reply};
 use cluster_pb::peer::v1::ManagerWellbeing;
@@ -79,6 +79,7 @@ impl Context {
             own.snapshot_failure = why;
         }
         own.panic = cluster_daemon::panics::recent().map(|it| it.to_string()).unwrap_or_default();
+        own.overdue_certificate_not_after = self.identity.leaf().expiry_if_overdue(now_unix());
         own
     }
 }

@@ -48,6 +48,7 @@ use self::scraping::Scraping;
 use self::table::SessionTable;
 use self::usage::UsageTable;
 use crate::clock::ClusterClock;
+use crate::metrics::failures::FailureCounters;
 use crate::peers::Peers;
 
 /// Sessions that send their first full sets at the same time. When thousands of workers connect at once, these
@@ -71,6 +72,7 @@ pub struct Dispatch {
     pub scraping: Scraping,
     pub endpoints: EndpointFeed,
     pub counts: KeptCounts,
+    pub failures: FailureCounters,
     reports: mpsc::Sender<Batch>,
     /// Turns for the first messages of sessions.
     openings: Semaphore,
@@ -94,6 +96,7 @@ impl Dispatch {
             clock: clock.clone(),
             live_nodes: LiveNodes::default(),
             loads: Loads::default(),
+            failures: FailureCounters::default(),
             log_targets: LogTargets::default(),
             logs: Arc::new(LogRequests::new(raft, clock, &sessions, &calls)),
             usage: UsageTable::new(&sessions),

@@ -26,4 +26,5 @@ mod server;
 mod store;
 mod turns;
 mod usage;
+mod warnings;
 mod wellbeing;

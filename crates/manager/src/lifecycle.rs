@@ -34,7 +34,7 @@ use crate::context::Context;
 use crate::credentials::certificates;
 use crate::credentials::keys::KeyStore;
 use crate::dispatch::{Dispatch, reports, router};
-use crate::managers::{address, handover, schedule, standing};
+use crate::managers::{address, disk, handover, schedule, standing};
 use crate::peers::Peers;
 use crate::{leader, scraping, server};
 
@@ -71,6 +71,8 @@ pub async fn run(cli: Cli, host: Host) -> anyhow::Result<()> {
     let threads = host.users.clone().unwrap_or_else(Handle::current);
     let _scraping =
         AbortOnDropHandle::new(threads.spawn(scraping::run(manager.context.clone(), metrics)));
+    let _disk =
+        AbortOnDropHandle::new(threads.spawn(disk::run(manager.context.clone(), data_dir.clone())));
     systemd::status("becoming a member");
     let early = tokio::select! {
         taken = Box::pin(manager.take_part()) => match taken {

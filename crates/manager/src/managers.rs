@@ -7,6 +7,7 @@
 pub mod address;
 pub mod admission;
 pub mod change;
+pub mod disk;
 pub mod handover;
 pub mod replace;
 pub mod schedule;

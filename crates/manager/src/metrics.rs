@@ -3,16 +3,32 @@
 //! Every manager tells of itself. Only the leader tells of services and nodes, so that sums over all managers count
 //! nothing twice. No id of a task and no free text is a label.
 
+mod certificates;
 pub(crate) mod cluster;
+pub(crate) mod failures;
+mod jobs;
 pub(crate) mod requests;
+mod targets;
+#[cfg(test)]
+mod tests;
+mod volumes;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cluster_daemon::date_ms;
 use cluster_daemon::metrics::Exposition;
 use cluster_pb::peer::v1::CollectUsageRequest;
+use tokio::time::timeout;
 
+use crate::api::control::log_targets;
 use crate::context::Context;
+use crate::dispatch::volumes::measure_sized;
 use crate::managers::survey;
 use crate::usage;
+
+/// Limits the wait for measurements of volumes to well below the 10 s after which Prometheus abandons a scrape.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 cluster_daemon::metrics! {
     /// 1 while this manager leads.
@@ -33,6 +49,10 @@ cluster_daemon::metrics! {
     PANICS: Counter "cluster_panics_total" [];
     /// Time since this manager wrote its last scheduled snapshot.
     SNAPSHOT_AGE: Gauge "cluster_snapshot_age_seconds" [];
+    /// Free space of the file system with this manager's data folder.
+    DISK_FREE: Gauge "cluster_manager_disk_free_bytes" [];
+    /// Size of the file system with this manager's data folder.
+    DISK_SIZE: Gauge "cluster_manager_disk_size_bytes" [];
 
     /// Tasks that are waiting for a node, starting, ready or stopping.
     SERVICE_TASKS: Gauge "cluster_service_tasks" ["service", "state"];
@@ -75,9 +95,57 @@ cluster_daemon::metrics! {
     NODE_DISK_FREE: Gauge "cluster_node_disk_free_bytes" ["node"];
     /// Size of the file system with a worker's data folder.
     NODE_DISK_SIZE: Gauge "cluster_node_disk_size_bytes" ["node"];
+
+    /// Tasks that failed while this manager led.
+    TASK_FAILURES: Counter "cluster_task_failures_total" ["service", "cause"];
+    /// Unix time at which the last successful run ended.
+    JOB_LAST_SUCCESS: Gauge "cluster_job_last_success_timestamp_seconds" ["service"];
+    /// 1 if the last finished run failed or timed out.
+    JOB_FAILED: Gauge "cluster_job_failed" ["service"];
+    /// 1 if two scheduled times have passed since the last success, or since the creation if there is none.
+    JOB_OVERDUE: Gauge "cluster_job_overdue" ["service"];
+
+    /// Space in use in a volume that has a size.
+    VOLUME_USED: Gauge "cluster_volume_used_bytes" ["volume", "part"];
+    /// Capacity of a volume that has a size.
+    VOLUME_SIZE: Gauge "cluster_volume_size_bytes" ["volume", "part"];
+    /// 1 if the second copy is current and its node is up.
+    REPLICATION_UP: Gauge "cluster_volume_replication_up" ["volume", "part"];
+    /// Age of the data in the second copy.
+    REPLICATION_LAG: Gauge "cluster_volume_replication_lag_seconds" ["volume", "part"];
+    /// Age of the newest good backup.
+    BACKUP_AGE: Gauge "cluster_volume_backup_age_seconds" ["volume", "part"];
+    /// 1 if two backup periods have passed without a good backup.
+    BACKUP_OVERDUE: Gauge "cluster_volume_backup_overdue" ["volume", "part"];
+    /// 1 if the last backup failed.
+    BACKUP_FAILED: Gauge "cluster_volume_backup_failed" ["volume", "part"];
+    /// 1 if the last check of the backups failed.
+    BACKUP_CHECK_FAILED: Gauge "cluster_volume_backup_check_failed" ["volume", "part"];
+    /// Age of the newest backup of the cluster's state.
+    STATE_BACKUP_AGE: Gauge "cluster_state_backup_age_seconds" [];
+    /// 1 if the last backup of the cluster's state failed.
+    STATE_BACKUP_FAILED: Gauge "cluster_state_backup_failed" [];
+
+    /// 1 if a host with an HTTPS route has no certificate.
+    ROUTE_CERTIFICATE_MISSING: Gauge "cluster_route_certificate_missing" ["host"];
+    /// Time until a host's certificate expires; negative afterwards.
+    ROUTE_CERTIFICATE_EXPIRES: Gauge "cluster_route_certificate_expires_seconds" ["host"];
+    /// Length of the validity period of a host's certificate.
+    ROUTE_CERTIFICATE_LIFETIME: Gauge "cluster_route_certificate_lifetime_seconds" ["host"];
+
+    /// 0 if a worker's last attempt to forward logs failed.
+    LOG_TARGET_UP: Gauge "cluster_log_target_up" ["target", "node"];
+    /// Lines that a log target accepted.
+    LOG_LINES_SENT: Counter "cluster_log_target_sent_lines_total" ["target", "node"];
+    /// Lines that a log target will never get.
+    LOG_LINES_LOST: Counter "cluster_log_target_lost_lines_total" ["target", "node"];
+    /// Losses of an unknown number of lines.
+    LOG_GAPS: Counter "cluster_log_target_gaps_total" ["target", "node"];
+    /// 0 if the last attempt to deliver an alert failed.
+    ALERT_TARGET_UP: Gauge "cluster_alert_target_up" ["target"];
 }
 
-/// In Prometheus' format 0.0.4. A manager that does not answer delays it by a second at most.
+/// In Prometheus' format 0.0.4. A node that does not answer delays it by five seconds at most.
 pub async fn render(context: &Context) -> String {
     let leadership = context.raft.leadership().borrow().clone();
     let leads = leadership.this_node_leads_and_caught_up;
@@ -86,11 +154,14 @@ pub async fn render(context: &Context) -> String {
     own.add(TERM, &[], leadership.term as f64);
     own.add(LOG_INDEX, &[], context.raft.view().applied_index as f64);
     own.add(PANICS, &[], cluster_daemon::panics::recorded().len() as f64);
-    let seconds = |ms: u64| ms as f64 / 1000.0;
     let left = context.identity.leaf().not_after as f64 - seconds(date_ms());
     own.add(CERTIFICATE_EXPIRES, &[], left.floor());
     if let at_ms @ 1.. = context.wellbeing.own().snapshot_at_ms {
         own.add(SNAPSHOT_AGE, &[], seconds(date_ms().saturating_sub(at_ms)));
+    }
+    if let Some(disk) = context.wellbeing.own().disk {
+        own.add(DISK_FREE, &[], disk.free_bytes as f64);
+        own.add(DISK_SIZE, &[], disk.size_bytes as f64);
     }
     let mut seats = survey::seats(context).unwrap_or_default();
     // Two with one name would spoil the whole scrape.
@@ -106,19 +177,34 @@ async fn of_cluster(context: &Context) -> String {
     let state = context.raft.view().state;
     let node_ids = state.nodes().filter(|node| usage::reports(node)).map(|it| it.id.0).collect();
     let asked = CollectUsageRequest { node_ids, services: true, ..Default::default() };
-    let measured = usage::gather(context, &state, &asked).await;
-    let text = context.computations.scrapes.take(move || cluster::render(&state, &measured));
+    let log_reports = async {
+        if state.monitoring().log_targets.is_empty() {
+            return BTreeMap::new();
+        }
+        let reports = log_targets::reports(context, &state).await;
+        reports.into_iter().map(|(node, report)| (node.to_owned(), report)).collect()
+    };
+    let (measured, parts, log_reports) = tokio::join!(
+        usage::gather(context, &state, &asked),
+        timeout(MEASURE_TIMEOUT, measure_sized(&context.dispatch.images, &state)),
+        log_reports,
+    );
+    let (dispatch, clock) = (context.dispatch.clone(), context.clock.clone());
+    let text = context.computations.scrapes.take(move || {
+        let mut text = Exposition::default();
+        dispatch.failures.write(&mut text, &state);
+        jobs::write(&mut text, &state, clock.now_ms());
+        volumes::write(&mut text, &state, &parts.unwrap_or_default(), clock.now_ms());
+        certificates::write(&mut text, &state, clock.date_ms());
+        targets::write(&mut text, &state, &log_reports);
+        cluster::render(&state, &measured) + &text.to_string()
+    });
     text.await.unwrap_or_else(|failure| {
         tracing::warn!(reason = %failure, "a scrape lacks services and nodes");
         String::new()
     })
 }
 
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn names_are_unique_and_have_prefix_and_unit() {
-        let all = [super::ALL, cluster_raft::metrics::ALL].concat();
-        assert_eq!(cluster_daemon::metrics::problems("cluster_", &all), Vec::<String>::new());
-    }
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
 }

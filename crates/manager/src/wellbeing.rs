@@ -9,20 +9,14 @@ use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
 use cluster_model::NodeId;
+use cluster_model::alerts::{Warning, WarningKind};
+use cluster_pb::control::v1::DiskSpace;
 use cluster_pb::peer::v1::ManagerWellbeing;
 
 use self::busy::{Busy, Lateness};
 
 /// For this long a manager reports that it was busy.
 const BUSY_REPORTED: Duration = Duration::from_secs(10);
-
-/// The subjects of the leader's warnings about the backup target.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum BackupWarning {
-    Passwords,
-    StateKey,
-    SecondWriter,
-}
 
 #[derive(Default)]
 pub struct Wellbeing {
@@ -31,9 +25,8 @@ pub struct Wellbeing {
     others: Mutex<BTreeMap<NodeId, (Instant, ManagerWellbeing)>>,
     /// Since when this manager leads, if it does.
     leads_since: Mutex<Option<Instant>>,
-    /// Why a dead manager is not replaced, if one should be.
-    held: Mutex<String>,
-    backup_warnings: Mutex<BTreeMap<BackupWarning, String>>,
+    /// The warnings of the leader's loops.
+    warnings: Mutex<BTreeMap<WarningKind, String>>,
     turns: Mutex<Lateness>,
 }
 
@@ -67,6 +60,10 @@ impl Wellbeing {
         own.into_iter().chain(others).map(|busy| busy.in_doubt_until(grace)).max()
     }
 
+    pub fn disk_measured(&self, disk: Option<DiskSpace>) {
+        lock(&self.own).disk = disk;
+    }
+
     pub fn snapshot_written(&self, at_ms: u64) {
         let mut own = lock(&self.own);
         own.snapshot_at_ms = at_ms;
@@ -98,37 +95,25 @@ impl Wellbeing {
 
     pub fn leads(&self, since: Option<Instant>) {
         *lock(&self.leads_since) = since;
-        lock(&self.held).clear();
-        lock(&self.backup_warnings).clear();
+        lock(&self.warnings).clear();
     }
 
     pub fn leads_since(&self) -> Option<Instant> {
         *lock(&self.leads_since)
     }
 
-    /// Notes why a dead manager is not replaced; returns whether the reason is new.
-    pub fn hold(&self, why: &str) -> bool {
-        let mut held = lock(&self.held);
-        let is_new = *held != why;
-        why.clone_into(&mut held);
-        is_new
-    }
-
-    pub fn held(&self) -> String {
-        lock(&self.held).clone()
-    }
-
-    /// Sets the warning on this subject, or ends it.
-    pub fn warn_of_backups(&self, subject: BackupWarning, text: Option<String>) {
-        let mut warnings = lock(&self.backup_warnings);
-        match text {
-            Some(text) => warnings.insert(subject, text),
-            None => warnings.remove(&subject),
+    /// Sets or clears a warning about the whole cluster. Returns whether that changed it.
+    pub fn set_warning(&self, kind: WarningKind, text: Option<String>) -> bool {
+        let mut warnings = lock(&self.warnings);
+        let previous = match &text {
+            Some(text) => warnings.insert(kind, text.clone()),
+            None => warnings.remove(&kind),
         };
+        previous != text
     }
 
-    pub fn backup_warnings(&self) -> Vec<String> {
-        lock(&self.backup_warnings).values().cloned().collect()
+    pub fn warnings(&self) -> Vec<Warning> {
+        lock(&self.warnings).iter().map(|(kind, text)| Warning::new(*kind, "", text)).collect()
     }
 }
 

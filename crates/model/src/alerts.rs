@@ -5,6 +5,7 @@
 
 pub mod mail;
 pub mod target;
+mod warning;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use crate::id::TaskId;
 
 pub use mail::{MailChange, MailSettings};
 pub use target::{Destination, Format, Only, Pace, Target, TargetFailure, TargetSpec};
+pub use warning::{Warning, WarningKind};
 
 pub const TARGETS_MAX: usize = 100;
 pub const TROUBLES_MAX: usize = 1_000;
@@ -44,6 +46,14 @@ impl Alerts {
         self.targets.iter().filter(|(_, target)| target.spec.takes_messages())
     }
 
+    /// Returns the open trouble for this kind of warning about `name`.
+    pub fn open_warning(&self, kind: WarningKind, name: &str) -> Option<&Trouble> {
+        if self.troubles.is_empty() {
+            return None;
+        }
+        self.troubles.get(&Kind::Warning.key(&kind.qualify(&kind.object(name)))).map(AsRef::as_ref)
+    }
+
     /// What a target has not got yet, the oldest first.
     pub fn waiting_for<'a>(&'a self, target: &'a str) -> impl Iterator<Item = &'a Arc<Message>> {
         self.outbox.iter().filter(move |it| it.targets.contains(target)).map(|it| &it.message)
@@ -67,6 +77,19 @@ pub enum Kind {
 }
 
 impl Kind {
+    pub const ALL: [Kind; 10] = [
+        Kind::Storm,
+        Kind::NodeDown,
+        Kind::ManagerSilent,
+        Kind::UpdateFailed,
+        Kind::JobFailed,
+        Kind::ServiceFails,
+        Kind::ServiceWaits,
+        Kind::ServiceDown,
+        Kind::TargetFails,
+        Kind::Warning,
+    ];
+
     /// Promised to receivers and scripts.
     pub fn name(self) -> &'static str {
         match self {
@@ -94,6 +117,7 @@ impl Kind {
 pub struct Trouble {
     pub id: u64,
     pub kind: Kind,
+    /// For a warning, this includes its kind: see [`WarningKind::qualify`].
     pub object: String,
     pub began_ms: u64,
     pub text: String,

@@ -17,7 +17,7 @@ use cluster_model::{Node, NodeState, State};
 
 pub use due::{Issuer, Obstacle, is_due, issuer};
 pub use memory::{Job, Memory, Outcome};
-pub use status::{Status, status, warnings};
+pub use status::{Status, status, typed_warnings, warnings};
 pub use waits::failed_order;
 
 pub const ORDERS_MAX: usize = 5;

@@ -1,25 +1,28 @@
 //! Which troubles are open, and who is told what: (state, warnings, now) → a [`Record`] with messages.
 //!
-//! *Flow:* `services`, `jobs` and `machines` find what is wrong at this moment. What has been so for long enough
-//! begins as a trouble, and what has not been so for long enough ends. `telling` makes messages of that, which `pace`
-//! holds back where they would flood a target.
+//! *Flow:* `services`, `jobs`, `machines` and `warnings` find what is wrong at this moment. What has been so for long
+//! enough begins as a trouble, and what has not been so for long enough ends. `telling` makes messages of that, which
+//! `pace` holds back where they would flood a target.
 //!
 //! *Guarantees:* a trouble is recorded when it begins, is told, changes its cause or ends, never when it repeats. What
 //! the [`Lookout`] remembers is measured by the leader's uptime, so a clock that is set begins and ends nothing; a new
 //! leader only waits anew.
 
+mod degraded;
 mod ending;
 mod finding;
 mod jobs;
+mod launches;
 mod machines;
 mod pace;
 mod services;
 mod telling;
+mod warnings;
 mod words;
 
 use std::collections::BTreeMap;
 
-use cluster_model::alerts::{Kind, Record, TROUBLES_MAX, Trouble};
+use cluster_model::alerts::{Kind, Record, TROUBLES_MAX, Trouble, Warning};
 use cluster_model::{ServiceId, State};
 
 use self::finding::Finding;
@@ -40,27 +43,15 @@ const AFTERMATH_MS: u64 = MINUTE_MS;
 const DELIVERY_MS: u64 = HOUR_MS;
 /// Troubles that begin, that end, and that are told in one look: a record has to fit into the log.
 const STEPS_MAX: usize = 100;
-/// The remaining room is for troubles that have messages of their own.
+/// The remaining room is for troubles of nodes and services that have messages of their own.
 const FOLLOWERS_UP_TO: usize = TROUBLES_MAX * 4 / 5;
-
-/// What `cluster info` warns of, and the state alone does not show.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Warning {
-    /// What it is about. Unlike the text, this stays the same while it lasts.
-    pub object: String,
-    pub text: String,
-    /// The object is a manager that is not heard.
-    pub is_silent_manager: bool,
-    /// Names of nodes whose absence would explain it.
-    pub nodes: Vec<String>,
-    /// Names of the services that it concerns.
-    pub services: Vec<String>,
-}
 
 /// What the leader remembers from one look to the next.
 #[derive(Debug, Default)]
 pub struct Lookout {
     services: BTreeMap<ServiceId, services::Memory>,
+    schedules: BTreeMap<ServiceId, launches::Memory>,
+    warnings: warnings::Memory,
     has_looked: bool,
     /// By the key of a trouble, as all below: since when it is found with which mark, or not found.
     since: BTreeMap<String, (Option<u64>, u64)>,
@@ -142,16 +133,23 @@ impl Lookout {
     }
 
     fn find(&mut self, look: Look<'_>, warnings: &[Warning]) -> Findings {
-        let mut found = machines::find(look, warnings);
-        let mut known = std::mem::take(&mut self.services);
+        let mut found = machines::find(look);
+        self.warnings.find(look, warnings, &mut found);
+        let mut visited = 0;
         for service in look.state.services().filter(|it| !it.removed && it.parent.is_none()) {
+            visited += 1;
             if service.spec.mode.is_job() {
-                jobs::find(look, service, &mut found);
-                continue;
+                let missed = self.schedules.entry(service.id).or_default().find(look, service);
+                jobs::find(look, service, missed, &mut found);
+            } else {
+                let memory = self.services.entry(service.id).or_default();
+                memory.find(look, service, !self.has_looked, &mut found);
             }
-            let mut memory = known.remove(&service.id).unwrap_or_default();
-            memory.find(look, service, !self.has_looked, &mut found);
-            self.services.insert(service.id, memory);
+        }
+        if self.services.len() + self.schedules.len() > visited {
+            let exists = |id: &ServiceId| look.state.service(*id).is_some_and(|it| !it.removed);
+            self.services.retain(|id, _| exists(id));
+            self.schedules.retain(|id, _| exists(id));
         }
         self.has_looked = true;
         found.into_iter().map(|finding| (finding.kind.key(&finding.object), finding)).collect()
@@ -238,7 +236,8 @@ fn begin(look: Look<'_>, key: &str, finding: &Finding, troubles: &mut Troubles, 
         is_of_machines(cause) || look.now.until(cause.began_ms, FOLLOWS_WITHIN_MS).is_some()
     };
     let cause = finding.causes.iter().find(|key| troubles.get(*key).is_some_and(explains));
-    let room = if cause.is_some() { FOLLOWERS_UP_TO } else { TROUBLES_MAX };
+    let is_minor = cause.is_some() || finding.kind == Kind::Warning;
+    let room = if is_minor { FOLLOWERS_UP_TO } else { TROUBLES_MAX };
     // A storm stands for its nodes, which may be thousands.
     if troubles.len() >= room || cause.is_some() && finding.kind == Kind::NodeDown {
         return;

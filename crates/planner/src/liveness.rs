@@ -59,8 +59,8 @@ pub fn plan<L: Into<Lease>>(
                 node: node.id,
                 version: node.version,
                 message: format!(
-                    "not heard for {} ms, its lease is {lease_ms} ms",
-                    now_ms.saturating_sub(lease.heard_ms)
+                    "no heartbeat for {} s",
+                    now_ms.saturating_sub(lease.heard_ms).saturating_add(500) / 1000
                 )
                 .into(),
             });

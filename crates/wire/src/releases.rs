@@ -16,6 +16,8 @@ pub const CHANGES_LEASE: u32 = 10;
 pub const RESTORES_SETS: u32 = 10;
 /// From this one on managers send the headers of a secret with alerts.
 pub const SENDS_ALERT_HEADERS: u32 = 10;
+/// From this one on managers list warnings with their kinds.
+pub const LISTS_WARNINGS: u32 = 10;
 /// From this one on managers send what Docker's API needs, and know Docker sockets.
 pub const SERVES_DOCKER: u32 = 9;
 /// From this one on managers know events, alerts, metrics, searches in logs and log targets.

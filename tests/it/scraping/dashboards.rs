@@ -4,7 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cluster_lab::Place;
 use cluster_tests::cluster::SOON;
+use cluster_tests::data::S3;
 use cluster_tests::{Cluster, eventually, install};
 use serde_json::Value;
 
@@ -58,6 +60,43 @@ fn public_queries() -> Vec<String> {
     queries
 }
 
+fn run(cluster: &Cluster, line: &str) {
+    cluster.good(&line.split(' ').collect::<Vec<_>>());
+}
+
+/// Creates a job, a route, a log target and a replicated volume with a backup. Returns the backup server.
+fn create_monitored_objects(cluster: &Cluster, folder: &Path) -> S3 {
+    let mut store = S3::start(&install::bin_dir().with_file_name("tools/moto/bin/python"));
+    let (target, keys) = (store.open(cluster.lab()), folder.join("keys"));
+    fs::write(&keys, S3::CREDENTIALS).expect("a file");
+    for line in [
+        &format!("secret create keys {}", keys.display()),
+        &format!("cluster update --backup-to {target} --backup-credentials keys"),
+        "service create --name db --route app.test --mount source=db,target=/d,size=128M,copies=2 web:1",
+        "volume backup db",
+        "service create --detach --name once --mode replicated-job --env EXIT_AFTER_MS=1 --env EXIT_CODE=0 web:1",
+        "log-target create closed loki+http://127.0.0.1:9",
+        "alert create closed --alive http://127.0.0.1:9",
+    ] {
+        run(cluster, line);
+    }
+    store
+}
+
+/// Queries that have a result only if the metrics of those objects have the right values.
+const EXPECTED: [&str; 10] = [
+    r#"ALERTS{alertstate="firing", alertname="ClusterTasksFail", service="crash", cause="exited"}"#,
+    r#"0 < time() - cluster_job_last_success_timestamp_seconds{service="once"} < 3600"#,
+    r#"0 < cluster_volume_used_bytes{volume="db"} < cluster_volume_size_bytes"#,
+    r#"cluster_volume_replication_up{volume="db"} == 1"#,
+    r#"cluster_volume_backup_failed{volume="db"} == 0"#,
+    r#"0 < cluster_route_certificate_expires_seconds{host="app.test"} < cluster_route_certificate_lifetime_seconds"#,
+    r#"cluster_route_requests_total{service="db", route="app.test/", code="2xx"} > 0"#,
+    r#"cluster_log_target_up{target="closed"} == 0"#,
+    r#"cluster_alert_target_up{target="closed"} == 0"#,
+    "count(0 < cluster_manager_disk_free_bytes < cluster_manager_disk_size_bytes) == 2",
+];
+
 #[test]
 fn the_rules_fire_as_their_tests_say() {
     let mut promtool = Command::new(cluster_test_programs::require("promtool"));
@@ -74,7 +113,7 @@ fn the_rules_fire_as_their_tests_say() {
 
 #[test]
 fn every_query_of_the_dashboards_has_results_and_a_rule_fires() {
-    let cluster = Cluster::bare(LAB, 2, 1, |options| {
+    let cluster = Cluster::bare(LAB, 2, 2, |options| {
         options.manager_args = vec!["--metrics-port=7205".into()];
         options.worker_args = vec!["--metrics-port=7204".into()];
     });
@@ -83,26 +122,36 @@ fn every_query_of_the_dashboards_has_results_and_a_rule_fires() {
     let (folder, file) = (folder.path(), folder.path().join("compose.yaml"));
     fs::write(&file, STACK).expect("a Compose file");
     cluster.good(&["stack", "deploy", "-c", file.to_str().expect("a path"), "shop"]);
-    let nowhere = "service create --detach --name lost --constraint node.labels.zone==none web:1";
-    cluster.good(&nowhere.split(' ').collect::<Vec<_>>());
+    run(&cluster, "service create --detach --name lost --constraint node.labels.zone==none web:1");
+    run(
+        &cluster,
+        "service create --name crash --replicas 0 --env EXIT_AFTER_MS=50 --env EXIT_CODE=3 web:1",
+    );
+    let _store = create_monitored_objects(&cluster, folder);
 
     write_config(&cluster, folder, &[]);
     let jobs = fs::read_to_string(folder.join("cluster.yml")).expect("the configuration");
     let config = format!("{jobs}rule_files: ['{}']\n", deployed("rules.yml").display());
     fs::write(folder.join("prometheus.yml"), config).expect("a configuration of one's own");
     let prometheus = Prometheus::start(&cluster, &folder.join("prometheus.yml"));
-    prometheus.wait_up(&["manager-1:7205", "manager-2:7205", "worker-1:7204"], 3);
+    prometheus.wait_up(&["manager-1:7205", "manager-2:7205", "worker-1:7204", "worker-2:7204"], 4);
+    run(&cluster, "service scale --detach crash=1");
 
     let (own, public) = (own_queries(), public_queries());
     assert!(own.len() > 20 && public.len() > 100, "a list was not read: {own:?}, {public:?}");
     let mut empty = [own, public].concat();
     let firing = r#"ALERTS{alertstate="firing", alertname="ClusterServiceDown", service="lost"}"#;
     empty.push(firing.to_owned());
+    empty.extend(EXPECTED.map(str::to_owned));
+    let resolve = format!("app.test:443:{}", cluster.address("worker-1"));
+    let visit =
+        ["curl", "-sk", "--noproxy", "*", "-m", "10", "--resolve", &resolve, "https://app.test/"];
     prometheus.wait("results for all queries", || {
+        cluster.lab().exec_output(Place::Client, &visit).expect("curl starts");
         empty.retain(|query| prometheus.query(query).expect(query).is_empty());
         if empty.is_empty() { Ok(()) } else { Err(empty.join("\n")) }
     });
-    let others = r#"ALERTS{alertstate="firing", service!="lost"}"#;
+    let others = r#"ALERTS{alertstate="firing", service!~"lost|crash"}"#;
     let clashes =
         r#"{exported_node=~".+"} or {exported_instance=~".+"} or {exported_cluster=~".+"}"#;
     for query in [others, clashes, "up == 0"] {

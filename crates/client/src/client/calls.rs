@@ -109,6 +109,7 @@ calls! {
     Read get_backup_key: GetBackupKeyRequest -> pb::GetBackupKeyResponse;
     Read get_scraping: GetScrapingRequest -> pb::GetScrapingResponse;
     Write update_scraping: UpdateScrapingRequest -> pb::UpdateScrapingResponse;
+    Read list_warnings: ListWarningsRequest -> pb::ListWarningsResponse;
     Read list_alerts: ListAlertsRequest -> pb::ListAlertsResponse;
     Write create_alert_target: CreateAlertTargetRequest -> pb::CreateAlertTargetResponse, unless older: older::in_create_alert_target;
     Write remove_alert_target: RemoveAlertTargetRequest -> pb::RemoveAlertTargetResponse;

@@ -6,7 +6,9 @@ use cluster_pb::control::v1::{
 };
 use cluster_pb::types::v1::{Node, Service, Task};
 use cluster_wire::Code;
-use cluster_wire::releases::{KNOWS_ROUTES, PROTECTS_VOLUMES, QUEUES_CHANGES, SERVES_DOCKER};
+use cluster_wire::releases::{
+    KNOWS_ROUTES, LISTS_WARNINGS, PROTECTS_VOLUMES, QUEUES_CHANGES, SERVES_DOCKER,
+};
 
 use super::Client;
 use crate::error::Error;
@@ -49,6 +51,11 @@ impl Client {
     /// False if the manager in use has responded as one of a release without second copies, snapshots and backups.
     pub fn protects_volumes(&self) -> bool {
         self.understands.is_none_or(|level| level >= PROTECTS_VOLUMES)
+    }
+
+    /// False if the manager in use has responded as one of a release without `ListWarnings`.
+    pub fn lists_warnings(&self) -> bool {
+        self.understands.is_none_or(|level| level >= LISTS_WARNINGS)
     }
 
     /// False if the manager in use has responded as one of a release without Docker's API.

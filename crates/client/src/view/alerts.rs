@@ -39,6 +39,8 @@ pub struct AlertTargetView {
 #[derive(Debug, Serialize)]
 pub struct TroubleView {
     pub kind: String,
+    /// The kind of warning, if `kind` is `warning`.
+    pub warning: String,
     pub object: String,
     /// Null: unknown.
     pub since_ms: Option<u64>,
@@ -56,6 +58,20 @@ pub struct MailView {
     /// The name of a secret.
     pub login: String,
     pub has_ca: bool,
+}
+
+#[derive(Debug, Serialize)]
+pub struct WarningView {
+    pub kind: String,
+    pub object: String,
+    pub text: String,
+    pub services: Vec<String>,
+}
+
+impl From<pb::Warning> for WarningView {
+    fn from(pb::Warning { kind, object, text, services }: pb::Warning) -> Self {
+        Self { kind, object, text, services }
+    }
 }
 
 fn moment(ms: u64) -> Option<u64> {
@@ -98,7 +114,7 @@ impl From<pb::AlertTargetStatus> for AlertTargetView {
 
 impl From<pb::Trouble> for TroubleView {
     fn from(trouble: pb::Trouble) -> Self {
-        let pb::Trouble { kind, object, since_ms, text, more, cause } = trouble;
-        Self { kind, object, since_ms: moment(since_ms), text, more, cause }
+        let pb::Trouble { kind, object, since_ms, text, more, cause, warning } = trouble;
+        Self { kind, warning, object, since_ms: moment(since_ms), text, more, cause }
     }
 }

@@ -471,6 +471,7 @@ usual! {
     roll_back_data(RollBackDataRequest) -> RollBackDataResponse: |_, _| Default::default();
     get_data_settings(GetDataSettingsRequest) -> GetDataSettingsResponse: |_, _| Default::default();
     update_data_settings(UpdateDataSettingsRequest) -> UpdateDataSettingsResponse: |_, _| Default::default();
+    list_warnings(ListWarningsRequest) -> ListWarningsResponse: |_, _| Default::default();
     list_alerts(ListAlertsRequest) -> ListAlertsResponse: |_, _| Default::default();
     create_alert_target(CreateAlertTargetRequest) -> CreateAlertTargetResponse: |_, _| Default::default();
     remove_alert_target(RemoveAlertTargetRequest) -> RemoveAlertTargetResponse: |_, _| Default::default();

@@ -2,7 +2,7 @@
 //! object (`node::remove_node`), or `run` where the module has that name (`forecast::run`).
 
 mod alerts;
-pub(crate) mod cluster;
+mod cluster;
 pub(super) mod docker;
 mod exec;
 mod explain;
@@ -10,7 +10,7 @@ mod forecast;
 pub(super) mod hooks;
 mod images;
 mod ingress_settings;
-mod log_targets;
+pub(crate) mod log_targets;
 mod logins;
 pub(crate) mod logs;
 mod managers;
@@ -19,7 +19,7 @@ mod node;
 mod page;
 mod queue;
 mod route_certificates;
-mod routes;
+pub(crate) mod routes;
 mod scraping;
 mod secrets;
 mod security;
@@ -29,6 +29,7 @@ mod task;
 mod usage;
 pub(super) mod users;
 pub(crate) mod volumes;
+mod warnings;
 mod watch;
 
 use cluster_pb::control::v1 as pb;
@@ -141,6 +142,7 @@ control! {
     backups::get_backup_key(GetBackupKeyRequest) -> GetBackupKeyResponse;
     scraping::get_scraping(GetScrapingRequest) -> GetScrapingResponse;
     scraping::update_scraping(UpdateScrapingRequest) -> UpdateScrapingResponse;
+    warnings::list_warnings(ListWarningsRequest) -> ListWarningsResponse;
     alerts::list_alerts(ListAlertsRequest) -> ListAlertsResponse;
     alerts::create_alert_target(CreateAlertTargetRequest) -> CreateAlertTargetResponse;
     alerts::remove_alert_target(RemoveAlertTargetRequest) -> RemoveAlertTargetResponse;

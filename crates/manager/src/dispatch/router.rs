@@ -19,6 +19,7 @@ pub async fn run(dispatch: Arc<Dispatch>) {
     let _sessions_end = dispatch.calls.token().drop_guard();
     let mut feed = dispatch.raft.feed();
     feed.mark_changed();
+    let leadership = dispatch.raft.leadership();
     // From nothing: what sessions that opened before this first look were sent may be older.
     let mut last = State::default();
     // When the next delta of endpoints may be sent, and whether one waits for that.
@@ -28,6 +29,7 @@ pub async fn run(dispatch: Arc<Dispatch>) {
             changed = feed.changed() => if changed.is_err() { return },
             () = tokio::time::sleep_until(next_delta), if delta_waits => {}
         }
+        let is_leader = leadership.borrow().this_node_leads_and_caught_up;
         let state = dispatch.raft.view().state;
         let changes = state.changes(&last);
         dispatch.counts.follow(&last, &state, &changes);
@@ -38,6 +40,7 @@ pub async fn run(dispatch: Arc<Dispatch>) {
             let sessions = u32::try_from(dispatch.endpoints.publish(&state)).unwrap_or(u32::MAX);
             next_delta = next_delta.max(now + ENDPOINTS_PAUSE * sessions);
         }
+        dispatch.failures.follow(&last, &state, &changes, is_leader);
         last = state;
     }
 }

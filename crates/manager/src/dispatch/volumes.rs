@@ -27,6 +27,8 @@ pub use protection::{repository, wake_protected};
 
 /// A listing of volumes waits this long for the slowest node.
 const MEASURING: Duration = Duration::from_secs(2);
+/// Each node of a request receives the parts of all its nodes, so one request for all would take quadratic time.
+const NODES_PER_REQUEST: usize = 8;
 
 /// By the volume's name, part and epoch. Volumes that one command made have the same id.
 pub type Measured = BTreeMap<(String, PartName, u64), pb::MeasuredPart>;
@@ -94,6 +96,15 @@ fn images_of(state: &State, part: &Part, node: NodeId) -> Vec<String> {
 
 /// What the data takes on its nodes, as far as they answer soon.
 pub async fn measure(workers: &ImageRequests, state: &State) -> Measured {
+    ask_sizes(workers, parts_by_node(state, false)).await
+}
+
+/// Measures only the parts that have a size. That is cheap, because their nodes need not count files.
+pub async fn measure_sized(workers: &ImageRequests, state: &State) -> Measured {
+    ask_sizes(workers, parts_by_node(state, true)).await
+}
+
+fn parts_by_node(state: &State, only_sized: bool) -> Vec<(NodeId, Vec<pb::SizedPart>)> {
     let kept = protection::parts(state).flat_map(|part| {
         let Named { volume, kept, .. } = part;
         let own = (kept.epoch > 0 && !kept.lost).then_some((kept.home, kept.epoch));
@@ -104,15 +115,23 @@ pub async fn measure(workers: &ImageRequests, state: &State) -> Measured {
             (node, pb::SizedPart { copy, size_bytes, ..pb::SizedPart::default() })
         })
     });
-    let (homes, parts): (BTreeSet<NodeId>, Vec<pb::SizedPart>) = kept.unzip();
-    if homes.is_empty() {
-        return Measured::new();
+    let mut by_node = BTreeMap::<NodeId, Vec<pb::SizedPart>>::new();
+    for (node, part) in kept.filter(|(_, part)| !only_sized || part.size_bytes > 0) {
+        by_node.entry(node).or_default().push(part);
     }
-    let ask = Some(Ask::Measure(pb::MeasureParts { parts }));
-    let request = pb::ImageRequest { ask, ..pb::ImageRequest::default() };
-    let homes: Vec<NodeId> = homes.into_iter().collect();
-    let answers = workers.ask_everywhere(&homes, &request, MEASURING).await;
-    let parts = answers.into_iter().filter_map(|answer| answer.reply).flat_map(|reply| reply.parts);
+    by_node.into_iter().collect()
+}
+
+async fn ask_sizes(workers: &ImageRequests, parts: Vec<(NodeId, Vec<pb::SizedPart>)>) -> Measured {
+    let mut requests = Vec::new();
+    for chunk in parts.chunks(NODES_PER_REQUEST) {
+        let (nodes, parts): (Vec<_>, Vec<_>) = chunk.iter().cloned().unzip();
+        let ask = Some(Ask::Measure(pb::MeasureParts { parts: parts.concat() }));
+        let request = pb::ImageRequest { ask, ..pb::ImageRequest::default() };
+        requests.push(async move { workers.ask_everywhere(&nodes, &request, MEASURING).await });
+    }
+    let answers = futures::future::join_all(requests).await.into_iter().flatten();
+    let parts = answers.filter_map(|answer| answer.reply).flat_map(|reply| reply.parts);
     let measured = parts.filter_map(|part| {
         let copy = part.copy.as_ref()?;
         Some(((copy.volume.clone(), copy.part.parse().ok()?, copy.epoch), part))

@@ -9,14 +9,13 @@ mod courier;
 mod lines;
 mod mail;
 mod render;
-pub mod warnings;
 mod webhook;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster_model::alerts::AlertChange;
+use cluster_model::alerts::{AlertChange, Warning};
 use cluster_model::monitoring::MonitoringChange;
 use cluster_model::{Command, State};
 use cluster_planner::Now;
@@ -24,19 +23,22 @@ use cluster_planner::alerts::Lookout;
 use cluster_wire::Failure;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use self::channel::Route;
 use self::courier::Courier;
 use self::lines::Lines;
 use crate::context::Context;
 use crate::ids::mint;
+use crate::warnings::{self, Measurements};
 
 pub use render::Letter;
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// Warnings count after a minute, and take longer to gather.
 const WARNINGS_PERIOD: Duration = Duration::from_secs(5);
+/// Workers are asked for measurements once in this many periods.
+const PERIODS_PER_MEASUREMENT: u32 = 3;
 
 /// Of one term of leadership. Dropping it ends the loop and its couriers.
 #[derive(Default)]
@@ -69,17 +71,34 @@ pub fn now(context: &Context) -> Now {
 
 /// Ends with the last target.
 async fn run(context: Context) {
+    // A worker that is slow to answer must not delay the alert about a service.
+    let (sender, warnings) = watch::channel(Arc::default());
+    tokio::select! {
+        () = gather_warnings(&context, sender) => {}
+        () = evaluate(context.clone(), warnings) => {}
+    }
+}
+
+async fn gather_warnings(context: &Context, sender: watch::Sender<Arc<Vec<Warning>>>) {
+    let mut measurements = Measurements::default();
+    loop {
+        measurements.refresh(context).await;
+        for _ in 0..PERIODS_PER_MEASUREMENT {
+            match warnings::gather(context, &measurements, false).await {
+                Ok(gathered) => drop(sender.send_replace(Arc::new(gathered))),
+                Err(failure) => tracing::error!(reason = %failure, "failed to compute warnings"),
+            }
+            sleep(WARNINGS_PERIOD).await;
+        }
+    }
+}
+
+async fn evaluate(context: Context, warnings: watch::Receiver<Arc<Vec<Warning>>>) {
     let began = Instant::now();
     let (mut lookout, mut couriers) = (Lookout::default(), Couriers::default());
-    let (mut warnings, mut warnings_due) = (Arc::new(Vec::new()), began);
     loop {
-        if warnings_due <= Instant::now() {
-            if let Ok(Ok(gathered)) = timeout(PERIOD, warnings::gather(&context, false)).await {
-                warnings = Arc::new(gathered);
-            }
-            warnings_due = Instant::now() + WARNINGS_PERIOD;
-        }
-        let (state, now, warnings) = (context.raft.view().state, now(&context), warnings.clone());
+        let warnings = warnings.borrow().clone();
+        let (state, now) = (context.raft.view().state, now(&context));
         if state.monitoring().alerts.targets.is_empty() {
             return;
         }

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cluster_daemon::chain;
+use cluster_model::alerts::WarningKind;
 use cluster_model::volume::change::DataChange;
 use cluster_model::volume::protection::state_repository;
 use cluster_model::{Command, State};
@@ -21,7 +22,6 @@ use cluster_restic::Error;
 
 use crate::backup_passwords::{self, for_state, for_volumes};
 use crate::context::Context;
-use crate::wellbeing::BackupWarning;
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// The delay after the first failure. It doubles with each further one.
@@ -78,7 +78,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
             }
             are_volumes_ready &= attempt.retry_at.is_none();
         }
-        context.wellbeing.warn_of_backups(BackupWarning::Passwords, warning(&attempts));
+        context.wellbeing.set_warning(WarningKind::BackupPasswords, warning(&attempts));
     }
 }
 

@@ -13,6 +13,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use cluster_archive::Header;
 use cluster_daemon::{chain, date_ms};
+use cluster_model::alerts::WarningKind;
 use cluster_model::secrets::FileKind;
 use cluster_model::volume::backup_hosts;
 use cluster_model::volume::change::DataChange;
@@ -26,7 +27,6 @@ pub use self::sandbox::temporary_directory;
 use self::schedule::{Marks, Schedule};
 use crate::backup_passwords::for_state;
 use crate::context::Context;
-use crate::wellbeing::BackupWarning;
 
 /// In each snapshot: what `recover --from-snapshot` reads.
 pub const FILE: &str = "state.snapshot";
@@ -49,8 +49,8 @@ impl StateBackups {
     pub fn look(&mut self, context: &Context, view: &View) {
         let settings = view.state.data_settings();
         if settings.backup_to.is_empty() && self.running.is_empty() {
-            context.wellbeing.warn_of_backups(BackupWarning::StateKey, None);
-            context.wellbeing.warn_of_backups(BackupWarning::SecondWriter, None);
+            context.wellbeing.set_warning(WarningKind::BackupStateKey, None);
+            context.wellbeing.set_warning(WarningKind::BackupSecondWriter, None);
             return;
         }
         let (marks, now_ms) = (marks(&view.state), context.clock.now_ms());
@@ -130,7 +130,7 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
     let host = backup_hosts::host(&cluster, &settings.recoveries_ms);
     let (repository, earlier) = Box::pin(open(target, key.expose(), is_separate)).await?;
     let second_writer = second_writer(settings, &host, &earlier, date_ms());
-    context.wellbeing.warn_of_backups(BackupWarning::SecondWriter, second_writer);
+    context.wellbeing.set_warning(WarningKind::BackupSecondWriter, second_writer);
     // In memory: on the manager's disk it would lie in the clear.
     let saved = context.background.run(move || {
         let at = (view.term, view.applied_index);
@@ -150,7 +150,7 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
                 chain(&error)
             )
         });
-        context.wellbeing.warn_of_backups(BackupWarning::StateKey, warning);
+        context.wellbeing.set_warning(WarningKind::BackupStateKey, warning);
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_model::alerts::WarningKind;
 use cluster_planner::managers::{Replacement, replacement};
 
 use super::survey;
@@ -37,15 +38,15 @@ async fn look(context: &Context) {
     let name = |id| seats.iter().find(|seat| seat.id == id).map_or("", |seat| seat.name.as_str());
     match replacement(&seats, cluster.upkeep.replace_dead_after_ms) {
         Replacement::Nothing { .. } => {
-            wellbeing.hold("");
+            wellbeing.set_warning(WarningKind::ManagerNotReplaced, None);
         }
         Replacement::Held(why) => {
-            if wellbeing.hold(&why) {
+            if wellbeing.set_warning(WarningKind::ManagerNotReplaced, Some(why.clone())) {
                 tracing::warn!(reason = why, "a dead manager is not replaced");
             }
         }
         Replacement::Swap { promote, demote } => {
-            wellbeing.hold("");
+            wellbeing.set_warning(WarningKind::ManagerNotReplaced, None);
             match context.raft.swap_here(promote, demote).await {
                 Ok(index) => tracing::warn!(
                     promoted = name(promote),

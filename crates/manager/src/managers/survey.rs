@@ -11,6 +11,7 @@ use cluster_pb::peer::v1::SurveyManagersRequest;
 use cluster_planner::managers::{self as rules, Seat};
 
 use crate::context::Context;
+use crate::warnings::machines::of_membership;
 
 /// How long the leader may take to respond.
 const LEADER_PATIENCE: Duration = Duration::from_secs(2);
@@ -98,14 +99,16 @@ pub fn as_leader(context: &Context) -> Option<pb::ListManagersResponse> {
                 snapshot_failure: doing.snapshot_failure,
                 busy: doing.busy_age_ms.is_some(),
                 panic: doing.panic,
+                disk: doing.disk,
+                overdue_certificate_not_after: doing.overdue_certificate_not_after,
             }
         })
         .collect();
     let outside = cluster.managers.iter().filter(|(id, _)| !seats.iter().any(|s| s.id == **id));
     managers.extend(outside.map(|(id, manager)| left_over(*id, manager)));
-    let mut warnings = warnings(&managers);
-    warnings.extend(Some(wellbeing.held()).filter(|held| !held.is_empty()));
-    warnings.extend(wellbeing.backup_warnings());
+    let of_leader = wellbeing.warnings();
+    let warnings =
+        of_membership(&managers).iter().chain(&of_leader).map(|it| it.text.clone()).collect();
     let may_fail = u32::try_from(rules::may_fail(&seats)).unwrap_or(u32::MAX);
     sort(&mut managers);
     let common_command_set = u32::from(context.raft.common_commands());
@@ -115,6 +118,7 @@ pub fn as_leader(context: &Context) -> Option<pb::ListManagersResponse> {
         warnings,
         may_fail,
         common_command_set,
+        leader_warnings: of_leader.into_iter().map(cluster_wire::warnings::to_pb).collect(),
     })
 }
 
@@ -139,40 +143,6 @@ fn left_over(id: NodeId, manager: &Manager) -> pb::ManagerStatus {
 
 fn sort(managers: &mut [pb::ManagerStatus]) {
     managers.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-}
-
-/// What an operator should look at.
-fn warnings(managers: &[pb::ManagerStatus]) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for manager in managers {
-        let name = &manager.name;
-        match manager.role.as_str() {
-            "leaving" => warnings.push(format!(
-                "manager {name} is no longer in the group and still listed; finish with \
-                 `clusterctl manager rm {name}`"
-            )),
-            _ if !manager.heard && manager.silent_ms > 0 => {
-                let seconds = manager.silent_ms / 1000;
-                warnings.push(format!(
-                    "manager {name} ({}) is not heard for {seconds} s; start it, or, if it is gone \
-                     for good, `clusterctl manager rm {name}` and join another",
-                    manager.role
-                ));
-            }
-            _ => {}
-        }
-        if manager.busy {
-            warnings.push(format!(
-                "manager {name} cannot keep up: lost nodes are noticed later, by up to 45 s while that \
-                 lasts; give it more processors, or move other programs off its machine"
-            ));
-        }
-        if !manager.snapshot_failure.is_empty() {
-            let why = &manager.snapshot_failure;
-            warnings.push(format!("manager {name} could not write its last snapshot: {why}"));
-        }
-    }
-    warnings
 }
 
 /// What this manager finds out by itself.

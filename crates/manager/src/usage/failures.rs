@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster_model::spec::RestartCondition;
 use cluster_model::task::UNHEALTHY;
 use cluster_model::{Observed, Reason, Service, Task};
 use cluster_pb::control::v1::Failures;
@@ -32,24 +33,65 @@ pub fn last_hour<'a>(
     Failures { count: failed.len() as u32, more, cause: cause(latest) }
 }
 
-fn has_failed(service: &Service, task: &Task) -> bool {
+pub fn has_failed(service: &Service, task: &Task) -> bool {
     match task.status.state {
         Observed::Failed | Observed::Rejected | Observed::Lost => true,
         // A server that ends without an error is started again all the same.
-        Observed::Complete => !service.spec.mode.is_job() && task.reason != Reason::Exhausted,
+        Observed::Complete => {
+            let condition = service.task_spec(task.revision).map(|spec| spec.restart.condition);
+            !service.spec.mode.is_job()
+                && task.reason != Reason::Exhausted
+                && condition.is_none_or(|it| it == RestartCondition::Any)
+        }
         _ => false,
     }
 }
 
+/// Why a task failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    OutOfMemory,
+    Unhealthy,
+    NodeLost,
+    StartFailed,
+    Exited,
+}
+
+impl Cause {
+    pub const ALL: [Self; 5] =
+        [Self::OutOfMemory, Self::Unhealthy, Self::NodeLost, Self::StartFailed, Self::Exited];
+
+    pub fn from_task(task: &Task) -> Self {
+        let details = &task.status.details;
+        let mut texts = details.error.iter().chain(&details.message);
+        match task.status.state {
+            _ if task.status.oom => Self::OutOfMemory,
+            Observed::Lost => Self::NodeLost,
+            _ if texts.any(|text| text.starts_with(UNHEALTHY)) => Self::Unhealthy,
+            Observed::Rejected => Self::StartFailed,
+            _ => Self::Exited,
+        }
+    }
+
+    /// The value of the label `cause` in metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::OutOfMemory => "out_of_memory",
+            Self::Unhealthy => "unhealthy",
+            Self::NodeLost => "node_lost",
+            Self::StartFailed => "start_failed",
+            Self::Exited => "exited",
+        }
+    }
+}
+
 fn cause(task: &Task) -> String {
-    let details = &task.status.details;
-    let mut said = details.error.iter().chain(&details.message);
-    match (task.status.state, details.exit_code) {
-        _ if task.status.oom => "out of memory".to_owned(),
-        _ if said.any(|text| text.starts_with(UNHEALTHY)) => UNHEALTHY.to_owned(),
-        (Observed::Lost, _) => "node lost".to_owned(),
-        (Observed::Rejected, _) => "could not start".to_owned(),
-        (_, Some(code)) => format!("exit code {code}"),
-        (_, None) => "ended".to_owned(),
+    match (Cause::from_task(task), task.status.details.exit_code) {
+        (Cause::OutOfMemory, _) => "out of memory".to_owned(),
+        (Cause::Unhealthy, _) => UNHEALTHY.to_owned(),
+        (Cause::NodeLost, _) => "node lost".to_owned(),
+        (Cause::StartFailed, _) => "could not start".to_owned(),
+        (Cause::Exited, Some(code)) => format!("exit code {code}"),
+        (Cause::Exited, None) => "ended".to_owned(),
     }
 }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use cluster_model::understanding::KNOWS_MONITORING;
 use cluster_model::{ServiceId, TaskId};
-use cluster_pb::control::v1::{GetUsageRequest, GetUsageResponse, InUse};
+use cluster_pb::control::v1::{
+    DiskSpace, GetUsageRequest, GetUsageResponse, InUse, ListWarningsRequest,
+};
 use cluster_pb::dispatcher::v1::worker_message::Item as Said;
 use cluster_pb::dispatcher::v1::{Usage, UsageSum};
 use nix::sys::signal::Signal;
@@ -33,6 +35,32 @@ async fn shows(cluster: &Cluster, manager: usize, expected: (Option<u64>, u32)) 
         (shown == expected).then_some(notices)
     })
     .await
+}
+
+#[tokio::test]
+async fn reports_of_disks_and_certificates_reach_other_managers() {
+    let mut cluster = Cluster::with_lease(1, Duration::from_secs(60)).await;
+    let spare = cluster.spare().await;
+    let worker = cluster.worker("worker-1").await;
+    let session = worker.ready(&cluster.managers[spare]).await;
+    let disk = Some(DiskSpace { free_bytes: 4, size_bytes: 100 });
+    let usage = Usage { disk, overdue_certificate_not_after: Some(1), ..Default::default() };
+    let listed = eventually("warnings about the worker", async || {
+        session.send(Said::Usage(usage.clone())).await;
+        let listed = cluster.control(0).list_warnings(ListWarningsRequest::default()).await;
+        let mut listed = listed.ok()?.into_inner();
+        listed.warnings.retain(|it| it.object == "node worker-1");
+        (!listed.warnings.is_empty()).then_some(listed)
+    })
+    .await;
+    let kinds: Vec<_> = listed.warnings.iter().map(|it| it.kind.as_str()).collect();
+    assert_eq!(kinds, ["node_disk_almost_full", "node_certificate_not_renewed"]);
+    assert!(listed.additional_texts.concat().contains("worker-1 is 96 % full"), "{listed:?}");
+    eventually("the disks of both managers", async || {
+        let managers = cluster.info(0).await?.managers;
+        managers.iter().all(|it| it.disk.is_some_and(|disk| disk.size_bytes > 0)).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

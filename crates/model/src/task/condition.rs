@@ -13,6 +13,8 @@ pub const NOT_READY: &str = "not ready";
 pub const NOTHING_LISTENS: &str = "nothing listens on port ";
 /// The message of a task of a rollout that ended before it had been ready for the monitor time.
 pub const FAILED_GATE: &str = "ended before it had been ready for the update's monitor time";
+/// Precedes the number of processes that were killed while the task kept running. The number 1 is written as a word.
+pub const OOM_KILLED: &str = "out of memory: the kernel killed ";
 
 const AFTER_CLOSED_PORT: &str = " is published, but ";
 const BEFORE_OPEN_PORTS: &str = "(its programs listen on ";
@@ -55,6 +57,12 @@ impl Task {
         let list = rest.split_once(BEFORE_OPEN_PORTS).and_then(|(_, rest)| rest.split_once(')'));
         let ports = list.map_or("", |(list, _)| list).split(", ");
         OpenPorts::Only(ports.filter_map(|port| port.parse().ok()).collect())
+    }
+
+    /// How many processes of a running task the kernel has killed for lack of memory, if any.
+    pub fn oom_kills(&self) -> Option<u32> {
+        let (_, rest) = self.message().split_once(OOM_KILLED).filter(|_| self.is_up())?;
+        Some(rest.split(' ').next()?.parse().unwrap_or(1))
     }
 
     /// Whether the task ended before it had passed its [gate](crate::rollout_gate) and stayed up for the monitor time.

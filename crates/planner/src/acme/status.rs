@@ -1,14 +1,15 @@
 //! What users read about a route's certificate: why it is missing or ends soon, what to do, and what comes next.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use cluster_model::State;
+use cluster_model::alerts::{Warning, WarningKind};
 use cluster_model::ingress::Route;
 use cluster_model::ingress::certificates::{Certificate, Source};
 
 use super::due::{Issuer, Obstacle, is_due, is_staging, issuer};
+use super::serving_nodes;
 use super::waits::{self, DAY_MS, HOUR_MS, MINUTE_MS};
-use super::{hosts, serving_nodes};
 
 /// A certificate of years is not worth a warning for a third of them.
 const WARNED_MAX_MS: u64 = 30 * DAY_MS;
@@ -28,7 +29,21 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> Status {
     }
     let host = &route.host;
     let serving = state.certificates().serving(host);
-    let problem = match issuer(state, route) {
+    let problem = issuance_problem(state, route, now_ms).or_else(|| {
+        let pending = state.certificates().revocations_of(host);
+        let reason = pending.iter().find_map(|revocation| revocation.problem.as_ref())?;
+        Some(format!("the previous certificate is not revoked yet: {reason}"))
+    });
+    Status {
+        is_awaited: serving.is_none() && problem.is_none(),
+        problem: problem.unwrap_or_default(),
+    }
+}
+
+fn issuance_problem(state: &State, route: &Route, now_ms: u64) -> Option<String> {
+    let host = &route.host;
+    let serving = state.certificates().serving(host);
+    match issuer(state, route) {
         Issuer::Nobody => serving.filter(|(_, it)| ends_soon(it, now_ms)).map(|(name, it)| {
             let end = end(it, now_ms);
             format!("the uploaded certificate {end}; replace it: `clusterctl route cert '{name}'`")
@@ -49,15 +64,6 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> Status {
         ),
         Issuer::Acme if is_due(state, route, now_ms) => order_problem(state, host, now_ms),
         Issuer::Acme => None,
-    };
-    let problem = problem.or_else(|| {
-        let pending = state.certificates().revocations_of(host);
-        let reason = pending.iter().find_map(|revocation| revocation.problem.as_ref())?;
-        Some(format!("the previous certificate is not revoked yet: {reason}"))
-    });
-    Status {
-        is_awaited: serving.is_none() && problem.is_none(),
-        problem: problem.unwrap_or_default(),
     }
 }
 
@@ -78,35 +84,80 @@ fn order_problem(state: &State, host: &str, now_ms: u64) -> Option<String> {
     })
 }
 
-/// About certificates in use that end soon and are not being replaced, the most urgent first.
+/// The texts about certificates in use that expire soon and are not being replaced, and about the settings.
 pub fn warnings(state: &State, now_ms: u64) -> Vec<String> {
-    let mut ending = BTreeSet::new();
-    for route in hosts(state).filter(|route| route.is_https()) {
-        let serving = state.certificates().serving(&route.host);
-        let Some((name, it)) = serving.filter(|(_, it)| ends_soon(it, now_ms)) else { continue };
-        let advice = match it.source {
-            Source::Uploaded => format!("upload a new one with `clusterctl route cert '{name}'`"),
-            _ => status(state, route, now_ms).problem,
-        };
-        if !advice.is_empty() {
-            let text = format!("the certificate of {name} {}: {advice}", end(it, now_ms));
-            ending.insert((it.not_after_ms, text));
-        }
-    }
-    let more = ending.len().saturating_sub(WARNINGS_MAX);
-    let mut all: Vec<_> = ending.into_iter().take(WARNINGS_MAX).map(|(_, text)| text).collect();
+    let mut expiring = certificate_warnings(state, now_ms);
+    expiring.retain(|it| it.kind != WarningKind::CertificateUnavailable);
+    let more = expiring.len().saturating_sub(WARNINGS_MAX);
+    let mut all: Vec<_> = expiring.into_iter().take(WARNINGS_MAX).map(|it| it.text).collect();
     if more > 0 {
         all.push(format!("certificates of {more} more hosts end soon: `clusterctl route ls`"));
     }
+    all.extend(settings_warnings(state).into_iter().map(|it| it.text));
+    all
+}
+
+/// All warnings about the certificates of routes, including certificates that cannot be issued.
+pub fn typed_warnings(state: &State, now_ms: u64) -> Vec<Warning> {
+    let unrevoked = state.certificates().revocations().iter().filter_map(|it| {
+        let (host, reason) = (&it.host, it.problem.as_ref()?);
+        let text = format!("the previous certificate of {host} is not revoked yet: {reason}");
+        let services = state.routes_of_host(host).map(|(_, it)| it.spec.name.clone()).collect();
+        Some(Warning { services, ..Warning::new(WarningKind::CertificateNotRevoked, host, text) })
+    });
+    [certificate_warnings(state, now_ms), unrevoked.collect(), settings_warnings(state)].concat()
+}
+
+/// Returns one warning for each certificate, the most urgent first.
+fn certificate_warnings(state: &State, now_ms: u64) -> Vec<Warning> {
+    let is_served = serving_nodes(state).next().is_some();
+    let mut found = BTreeMap::new();
+    for (route, service) in state.routes().filter(|(route, _)| route.is_https()) {
+        let serving = state.certificates().serving(&route.host);
+        let expiring = serving.filter(|(_, it)| ends_soon(it, now_ms));
+        let advice = match expiring {
+            Some((name, it)) if it.source == Source::Uploaded => {
+                format!("upload a new one with `clusterctl route cert '{name}'`")
+            }
+            // The alert about the workers covers all hosts that wait for one.
+            None if !is_served => continue,
+            _ => issuance_problem(state, route, now_ms).unwrap_or_default(),
+        };
+        if advice.is_empty() {
+            continue;
+        }
+        let (kind, what) = match expiring {
+            Some((_, it)) if it.not_after_ms < now_ms => {
+                (WarningKind::CertificateExpired, end(it, now_ms))
+            }
+            Some((_, it)) => (WarningKind::CertificateExpiring, end(it, now_ms)),
+            None => (WarningKind::CertificateUnavailable, "cannot be issued".to_owned()),
+        };
+        let (expiry_ms, name) =
+            expiring.map_or((0, route.host.as_str()), |(name, it)| (it.not_after_ms, name));
+        let warning = found.entry((expiry_ms, name)).or_insert_with(|| {
+            Warning::new(kind, name, format!("the certificate of {name} {what}: {advice}"))
+        });
+        warning.services.push(service.spec.name.clone());
+    }
+    for warning in found.values_mut() {
+        warning.services.sort_unstable();
+        warning.services.dedup();
+    }
+    found.into_values().collect()
+}
+
+fn settings_warnings(state: &State) -> Vec<Warning> {
+    let mut all = Vec::new();
     if state.has_routes() && is_staging(&state.ingress_settings().acme) {
         let text = "new certificates come from the staging server of Let's Encrypt, which no \
                     browser trusts; `clusterctl cluster update --acme-directory ''` ends that";
-        all.push(text.to_owned());
+        all.push(Warning::new(WarningKind::AcmeStaging, "", text));
     }
     if state.certificates().next_ca().is_some() {
         let text = "the CA for routes is being rotated; when clients trust the new one, run \
                     `clusterctl route rotate-ca --finish`";
-        all.push(text.to_owned());
+        all.push(Warning::new(WarningKind::RouteCaRotating, "", text));
     }
     all
 }

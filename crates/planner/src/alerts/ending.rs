@@ -4,7 +4,7 @@ use cluster_model::alerts::{Kind, Trouble};
 use cluster_model::{Availability, JobOutcome, Service};
 
 use super::services::{is_left_behind, serves};
-use super::{CALM_MS, Look, SECOND_MS};
+use super::{CALM_MS, Look, SECOND_MS, launches};
 
 /// What comes back for less than this has not come back.
 const STEADY_MS: u64 = 5 * SECOND_MS;
@@ -43,7 +43,10 @@ pub(super) fn of(look: Look<'_>, trouble: &Trouble) -> Ending {
             (0, format!("alert target {object} is reached again"))
         }
         Kind::TargetFails => (0, format!("alert target {object} was removed")),
-        Kind::Warning => (WARNING_GONE_MS, format!("a warning is gone ({object})")),
+        Kind::Warning => {
+            let without_advice = trouble.text.split("; ").next().unwrap_or_default();
+            (WARNING_GONE_MS, format!("resolved: \"{without_advice}\""))
+        }
         Kind::UpdateFailed
         | Kind::JobFailed
         | Kind::ServiceFails
@@ -62,7 +65,11 @@ fn of_service(look: Look<'_>, service: &Service, trouble: &Trouble) -> (u64, &'s
     let tasks = || look.state.tasks_of_service(service.id);
     match trouble.kind {
         Kind::UpdateFailed => (0, "has moved on from its failed update"),
-        Kind::JobFailed if service.spec.job.schedule.is_some() => (0, "no longer fails"),
+        Kind::JobFailed if service.spec.job.schedule.is_some() => {
+            // A job that always takes longer than its period would otherwise cause two messages for each launch.
+            let is_on_time = launches::latest_succeeded(look.state, service);
+            (if is_on_time { 0 } else { CALM_MS }, "no longer fails")
+        }
         Kind::JobFailed if service.run.outcome == JobOutcome::Succeeded => (0, "succeeded"),
         // Between an attempt's end and the verdict on the run.
         Kind::JobFailed => (STEADY_MS, "runs again"),

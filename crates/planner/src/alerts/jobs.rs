@@ -15,7 +15,13 @@ use crate::slots::Slots;
 /// A job may try again by itself, but one without a limit of attempts would never fail.
 const ATTEMPTS_MAX: u32 = 5;
 
-pub(super) fn find(look: Look<'_>, service: &Service, found: &mut Vec<Finding>) {
+/// `missed` is the finding about a missed launch. A failure takes precedence, because it names a cause.
+pub(super) fn find(
+    look: Look<'_>,
+    service: &Service,
+    missed: Option<Finding>,
+    found: &mut Vec<Finding>,
+) {
     // Somebody sits in front of it.
     if service.spec.task.container.labels.contains_key(ATTENDED_LABEL) {
         return;
@@ -36,7 +42,7 @@ pub(super) fn find(look: Look<'_>, service: &Service, found: &mut Vec<Finding>) 
     }
     let since_success = runs.iter().rev().take_while(|it| it.run.outcome != JobOutcome::Succeeded);
     let failure = since_success.filter_map(|run| failed(look.state, service, run)).next();
-    found.extend(failure.or_else(|| failed_and_gone(look, service)));
+    found.extend(failure.or(missed).or_else(|| failed_and_gone(look, service)));
 }
 
 /// A launch that failed may be removed before the next look, or long before the next launch.

@@ -1,4 +1,4 @@
-//! What is wrong beside services: nodes that are down, storms, the warnings of `cluster info`, targets that fail.
+//! What is wrong beside services: nodes that are down, storms, targets that fail.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,14 @@ use cluster_model::task::Moved;
 use cluster_model::{Node, NodeState, Observed, Reason, Service, ServiceId, State, Task};
 
 use super::finding::Finding;
-use super::{DELIVERY_MS, FOLLOWS_WITHIN_MS, Look, MINUTE_MS, SECOND_MS, Warning, words};
+use super::{DELIVERY_MS, FOLLOWS_WITHIN_MS, Look, SECOND_MS, words};
 use crate::{schedule, storm};
 
 /// By then its tasks have other nodes, and the message can say which.
 const REPLANNED_MS: u64 = SECOND_MS / 2;
-const WARNING_MS: u64 = MINUTE_MS;
 const STORM_OBJECT: &str = "cluster";
 
-pub(super) fn find(look: Look<'_>, warnings: &[Warning]) -> Vec<Finding> {
+pub(super) fn find(look: Look<'_>) -> Vec<Finding> {
     let (state, mut found) = (look.state, Vec::new());
     let storm = storm::assess(state, look.now.ms);
     if let Some(storm) = &storm {
@@ -34,13 +33,8 @@ pub(super) fn find(look: Look<'_>, warnings: &[Warning]) -> Vec<Finding> {
                 storm.iter().filter(|it| is_in_zone(it)).map(|_| Kind::Storm.key(STORM_OBJECT));
             let finding = Finding::new(Kind::NodeDown, name, &text, more());
             found.push(Finding { hold_ms: REPLANNED_MS, causes: causes.collect(), ..finding });
-        } else if let Some(why) = node.description.trouble() {
-            let text = format!("{name} takes no tasks: {why}");
-            let finding = Finding::new(Kind::Warning, &format!("node {name}"), &text, more());
-            found.push(Finding { hold_ms: WARNING_MS, ..finding });
         }
     }
-    found.extend(warnings.iter().map(|warning| of_warning(state, warning)));
     for (name, target) in &state.monitoring().alerts.targets {
         let Some(failure) = &target.failure else { continue };
         if look.now.until(failure.since_ms, DELIVERY_MS).is_none() {
@@ -56,22 +50,8 @@ pub(super) fn find(look: Look<'_>, warnings: &[Warning]) -> Vec<Finding> {
     found
 }
 
-fn of_warning(state: &State, warning: &Warning) -> Finding {
-    let (kind, more) = match warning.is_silent_manager {
-        true => (Kind::ManagerSilent, "clusterctl manager ls"),
-        false => (Kind::Warning, "clusterctl cluster info"),
-    };
-    let nodes = warning.nodes.iter().filter_map(|name| state.node(state.node_named(name)?));
-    Finding {
-        hold_ms: WARNING_MS,
-        causes: nodes.filter(|node| node.state == NodeState::Down).flat_map(keys).collect(),
-        services: warning.services.clone(),
-        ..Finding::new(kind, &warning.object, &warning.text, more.into())
-    }
-}
-
 /// The troubles that may speak of a node that is down.
-fn keys(node: &Node) -> [String; 2] {
+pub(super) fn keys(node: &Node) -> [String; 2] {
     [Kind::NodeDown.key(&node.name), Kind::Storm.key(STORM_OBJECT)]
 }
 

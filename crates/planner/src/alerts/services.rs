@@ -11,7 +11,7 @@ use cluster_model::{
 };
 
 use super::finding::Finding;
-use super::{CALM_MS, Look, MINUTE_MS, SECOND_MS, machines, words};
+use super::{CALM_MS, Look, MINUTE_MS, SECOND_MS, degraded, machines, words};
 use crate::slots::{Slot, Slots};
 use crate::{SilentTasks, restart, schedule};
 
@@ -20,7 +20,7 @@ const JUDGED_MS: u64 = SECOND_MS / 2;
 const DOWN_MS: u64 = 5 * SECOND_MS;
 const WAITS_MS: u64 = MINUTE_MS;
 /// For pulling, starting and moving data; as long as a rollout may make no progress.
-const EXPECTED_MS: u64 = 10 * MINUTE_MS;
+pub(super) const EXPECTED_MS: u64 = 10 * MINUTE_MS;
 /// What a node reports of its old tasks so soon after its return happened while it was away.
 const RETURNED_MS: u64 = MINUTE_MS;
 
@@ -34,6 +34,7 @@ pub(super) struct Memory {
     is_untold: bool,
     /// The last task that was seen ready.
     served: Option<TaskId>,
+    degraded: degraded::Memory,
 }
 
 impl Memory {
@@ -79,6 +80,14 @@ impl Memory {
                 last = last.filter(|last| last.version > task.version).or(Some(task));
             }
         }
+        self.degraded.forget_ended(look);
+        for task in tasks(slots).filter(|task| task.oom_kills().is_some()) {
+            // A new leader cannot tell how long ago the processes were killed.
+            let killed = self.degraded.new_oom_kills(task);
+            new = new.saturating_add(if is_first_look { 0 } else { killed });
+            last = last.filter(|last| last.version > task.version).or(Some(task));
+        }
+        let lasting = lasting.or(self.degraded.not_ready(look, service, slots, is_first_look));
         if new > 0 {
             (self.failed_ms, self.is_untold) = (Some(look.uptime_ms), true);
         }
@@ -158,7 +167,7 @@ fn tasks<'a>(slots: &'a Slots<'_>) -> impl Iterator<Item = &'a Task> {
     slots.iter().flat_map(|slot| slot.tasks())
 }
 
-fn is_there(state: &State, task: &Task) -> bool {
+pub(super) fn is_there(state: &State, task: &Task) -> bool {
     !task.node.is_some_and(|node| state.is_down(node))
 }
 

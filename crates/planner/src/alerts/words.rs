@@ -41,7 +41,12 @@ pub(super) fn failure(state: &State, task: &Task) -> String {
     let node = task.node.and_then(|node| state.node(node));
     let place = node.map(|node| format!(" on {}", node.name)).unwrap_or_default();
     if !status.state.is_terminal() {
-        return format!("{name}{place} is {}", status.details.message.as_deref().unwrap_or("up"));
+        let message = status.details.message.as_deref();
+        return match message {
+            Some(message) if task.is_unhealthy() => format!("{name}{place} is {message}"),
+            Some(message) => format!("{name}{place}: {message}"),
+            None => format!("{name}{place} is not ready"),
+        };
     }
     let what = if status.state == Observed::Rejected { "could not start" } else { "ended" };
     let why = match (&status.details.error, status.details.exit_code) {

@@ -7,13 +7,15 @@ mod troubles;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-use cluster_model::alerts::{AlertChange, Destination, Format, Kind, Message, Phase, TargetSpec};
+use cluster_model::alerts::{
+    AlertChange, Destination, Format, Kind, Message, Phase, TargetSpec, Warning,
+};
 use cluster_model::cluster::Secret;
 use cluster_model::monitoring::MonitoringChange;
 use cluster_model::spec::ServiceSpec;
 use cluster_model::{Command, NodeId, Observed, ServiceId};
 use cluster_planner::Now;
-use cluster_planner::alerts::{Lookout, Warning};
+use cluster_planner::alerts::Lookout;
 
 use crate::world::{MIB, World, spec};
 

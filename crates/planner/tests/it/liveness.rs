@@ -14,7 +14,7 @@ fn a_node_is_down_once_its_lease_has_ended_and_not_before() {
     let plan = liveness::plan(&world.state, &leases, 3_000, 13_001);
     assert_eq!(plan.wake_at_ms, Some(14_001));
     let version = world.state.node(NodeId(1)).expect("known").version;
-    let message = "not heard for 3001 ms, its lease is 3000 ms".into();
+    let message = "no heartbeat for 3 s".into();
     assert_eq!(plan.changes, [Change::NodeDown { node: NodeId(1), version, message }]);
 }
 
@@ -33,5 +33,5 @@ fn silence_that_may_not_be_the_nodes_own_counts_later_and_is_told_whole() {
     assert_eq!((plan(16_000).changes, plan(16_000).wake_at_ms), (vec![], Some(16_001)));
     let changes = plan(16_001).changes;
     let [Change::NodeDown { message, .. }] = &changes[..] else { panic!("{changes:?}") };
-    assert_eq!(&**message, "not heard for 6001 ms, its lease is 3000 ms");
+    assert_eq!(&**message, "no heartbeat for 6 s");
 }

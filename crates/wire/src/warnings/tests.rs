@@ -9,7 +9,8 @@ fn warnings(backup_every_ms: u64, part: VolumePart) -> String {
     let protection = Some(VolumeProtection { backup_every_ms, ..Default::default() });
     let spec = Some(VolumeSpec { protection, ..Default::default() });
     let volume = Volume { name: "db".into(), spec, ..Default::default() };
-    of_part(&volume, &VolumePart { name: "1".into(), ..part }, 0).join("\n")
+    let found = of_part(&volume, &VolumePart { name: "1".into(), ..part }, 0);
+    found.into_iter().map(|it| it.text).collect::<Vec<_>>().join("\n")
 }
 
 fn with_second(state: &str, trouble: &str) -> VolumePart {
@@ -68,6 +69,19 @@ fn warnings_about_a_part_name_a_command() {
         let text = warnings(0, part);
         assert!(text.contains(command), "{text}");
     }
+}
+
+#[test]
+fn lost_node_of_a_copy_explains_only_the_warning_about_that_copy() {
+    let part = VolumePart {
+        node: "w1".into(),
+        replacement: Some(SecondCopy { node: "w3".into(), node_down: true, ..Default::default() }),
+        backups: Some(PartBackups { overdue: true, ..Default::default() }),
+        ..with_second("late", "")
+    };
+    let found = of_part(&Volume::default(), &part, 0);
+    let nodes: Vec<_> = found.iter().map(|it| it.nodes.join(" ")).collect();
+    assert_eq!(nodes, ["w1 w2", "w1 w3", "w1"]);
 }
 
 #[test]

@@ -216,7 +216,7 @@ impl Agent {
             images: ImageRequests::new(self.shared.volumes.clone(), channel, turn),
             logs: logs::Requests::new(&self.node, &self.shared.logs, tls.clone(), address, scope),
             exec: exec::Host::new(&self.node, tls, address, &self.programs),
-            usage: UsageReports::begin(&self.meter),
+            usage: UsageReports::begin(&self.meter, &self.tls),
         };
         match self.exchange(inbound, out, handlers).await {
             Ok(never) => match never {},

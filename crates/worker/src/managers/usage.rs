@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::date_ms;
+use cluster_identity::{TlsIdentity, now_unix};
 use cluster_pb::control::v1::{DiskSpace, InUse};
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::watch;
@@ -19,16 +20,17 @@ const WATCH_MAX: Duration = Duration::from_secs(60);
 
 pub struct UsageReports {
     meter: Meter,
+    tls: TlsIdentity,
     rounds: watch::Receiver<Arc<Usage>>,
     by_task_until: Instant,
 }
 
 impl UsageReports {
     /// The last round comes first: a new manager knows nothing of it.
-    pub fn begin(meter: &Meter) -> Self {
+    pub fn begin(meter: &Meter, tls: &TlsIdentity) -> Self {
         let mut rounds = meter.usage();
         rounds.mark_changed();
-        Self { meter: meter.clone(), rounds, by_task_until: Instant::now() }
+        Self { meter: meter.clone(), tls: tls.clone(), rounds, by_task_until: Instant::now() }
     }
 
     pub fn watch(&mut self, watch: pb::WatchUsage) {
@@ -47,7 +49,10 @@ impl UsageReports {
         while self.rounds.changed().await.is_ok() {
             let usage = self.rounds.borrow_and_update().clone();
             if usage.at_ms > 0 {
-                return report(&usage, Instant::now() < self.by_task_until);
+                return pb::Usage {
+                    overdue_certificate_not_after: self.tls.leaf().expiry_if_overdue(now_unix()),
+                    ..report(&usage, Instant::now() < self.by_task_until)
+                };
             }
         }
         std::future::pending().await
@@ -80,6 +85,7 @@ fn report(usage: &Usage, by_task: bool) -> pb::Usage {
         services: services.into_values().collect(),
         by_task,
         tasks: usage.tasks.iter().filter(|_| by_task).map(alone).collect(),
+        overdue_certificate_not_after: None,
     }
 }
 

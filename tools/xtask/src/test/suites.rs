@@ -194,8 +194,8 @@ const MONITORING: Suite = Suite {
         "cluster-worker::cluster_worker forwarding::tests::real::",
         "cluster-worker::it measure::",
     ],
-    tools: &[setup::PROMETHEUS, setup::RECEIVERS, python::TOOLS],
-    prepare: |_| python::otlp().map(drop),
+    tools: &[setup::PROMETHEUS, setup::RECEIVERS, setup::DATA, python::TOOLS],
+    prepare: |_| python::moto().and_then(|_| python::otlp()).map(drop),
     commands: &[],
 };
 

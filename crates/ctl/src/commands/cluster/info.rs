@@ -5,6 +5,7 @@ use cluster_client::{Client, Error};
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{
     GetClusterRequest, GetDataSettingsRequest, GetIngressSettingsRequest, ListVolumesRequest,
+    ListWarningsRequest,
 };
 use cluster_wire::{Code, warnings};
 
@@ -41,6 +42,16 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         match add_data(&mut view, args.show.stale, &mut client).await {
             Err(error) if error.code == Some(Code::OlderManager) => {}
             added => added?,
+        }
+    }
+    if client.lists_warnings() {
+        match client.list_warnings(ListWarningsRequest { stale: args.show.stale }).await {
+            Ok(listed) => {
+                view.warnings.extend(listed.additional_texts);
+                view.warning_details = listed.warnings.into_iter().map(Into::into).collect();
+            }
+            Err(error) if error.code == Some(Code::OlderManager) => {}
+            Err(error) => return Err(error),
         }
     }
     if let Some(shape) = args.focus.shape() {
@@ -93,7 +104,7 @@ async fn add_data(view: &mut ClusterView, stale: bool, client: &mut Client) -> R
     let settings = client.get_data_settings(GetDataSettingsRequest { stale }).await?;
     let volumes = client.list_volumes(ListVolumesRequest { stale, measured: false }).await?.volumes;
     let now_ms = client.clock().now_ms();
-    view.warnings.extend(warnings::of_settings(&settings, &volumes, now_ms));
+    view.warnings.extend(warnings::of_settings(&settings, &volumes, now_ms).map(|it| it.text));
     view.warnings.extend(warnings::of_volumes(&volumes, now_ms));
     view.data = settings.into();
     Ok(())

@@ -7,7 +7,7 @@ use cluster_daemon::chain;
 use cluster_identity::routes::trusted_roots;
 use cluster_model::alerts::target::LINES_DEFAULT;
 use cluster_model::alerts::{
-    AlertChange, Alerts, Destination, Format, MailChange, Target, TargetSpec,
+    AlertChange, Alerts, Destination, Format, MailChange, Target, TargetSpec, WarningKind,
 };
 use cluster_model::cluster::Secret;
 use cluster_pb::control::v1 as pb;
@@ -17,8 +17,9 @@ use tokio::time::timeout;
 
 use crate::context::Context;
 use crate::leader::alerts::channel::{Channel, Refused, Route, check_address, origin, parse_url};
-use crate::leader::alerts::{Letter, change, now, warnings};
+use crate::leader::alerts::{Letter, change, now};
 use crate::lookup;
+use crate::warnings::{self, Measurements};
 
 /// Less than clients wait.
 const TEST_PATIENCE: Duration = Duration::from_secs(8);
@@ -29,17 +30,22 @@ pub async fn list_alerts(
 ) -> Result<pb::ListAlertsResponse, Failure> {
     let view = context.read(request.stale).await?;
     let (state, now) = (view.state.clone(), now(context));
-    let warnings = warnings::gather(context, request.stale).await?;
+    let warnings =
+        warnings::gather(context, &Measurements::take(context).await, request.stale).await?;
     let finding = context.background.run(move || open_troubles(&state, &warnings, now));
     let troubles =
         finding.await.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
-    let troubles = troubles.into_iter().map(|trouble| pb::Trouble {
-        kind: trouble.kind.name().to_owned(),
-        object: trouble.object,
-        since_ms: trouble.began_ms,
-        text: trouble.text,
-        more: trouble.more,
-        cause: trouble.cause.unwrap_or_default(),
+    let troubles = troubles.into_iter().map(|trouble| {
+        let (object, warning) = WarningKind::split(&trouble.object);
+        pb::Trouble {
+            kind: trouble.kind.name().to_owned(),
+            object: object.to_owned(),
+            warning: warning.map(WarningKind::name).unwrap_or_default().to_owned(),
+            since_ms: trouble.began_ms,
+            text: trouble.text,
+            more: trouble.more,
+            cause: trouble.cause.unwrap_or_default(),
+        }
     });
     let alerts = &view.state.monitoring().alerts;
     let mail = pb::MailSettings {

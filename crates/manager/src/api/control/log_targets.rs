@@ -100,7 +100,7 @@ fn check_ca(pem: &str) -> Result<(), Failure> {
 }
 
 /// What the workers of all managers last said, by the names of their nodes.
-async fn reports<'a>(context: &Context, state: &'a State) -> BTreeMap<&'a str, LogReport> {
+pub async fn reports<'a>(context: &Context, state: &'a State) -> BTreeMap<&'a str, LogReport> {
     let asked = context.peers.others(state).map(async |manager| {
         let mut peer = context.peers.shared(&manager.address).ok()?;
         let asked = peer.gather_log_reports(GatherLogReportsRequest {});
@@ -145,7 +145,7 @@ fn shown(
     shown
 }
 
-fn older_nodes(state: &State) -> Vec<String> {
+pub fn older_nodes(state: &State) -> Vec<String> {
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
     let older = ready.filter(|node| node.description.understands() < KNOWS_MONITORING);
     older.map(|node| node.name.clone()).collect()

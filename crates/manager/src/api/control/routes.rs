@@ -4,6 +4,7 @@ mod unheard;
 
 use std::collections::BTreeSet;
 
+use cluster_model::alerts::{Warning, WarningKind};
 use cluster_model::ingress::{IngressChange, Route};
 use cluster_model::understanding::KNOWS_ROUTES;
 use cluster_model::{Command, NodeState, Service, State};
@@ -17,6 +18,7 @@ use super::page::{page, page_limit};
 use super::route_certificates;
 use crate::context::Context;
 use crate::lookup;
+use crate::warnings::last_known;
 
 /// Nodes that one warning names, and warnings about single nodes.
 const NAMED_MAX: usize = 10;
@@ -81,11 +83,7 @@ fn status(
             }
             _ => format!("no ready task: `clusterctl explain {name}`"),
         }),
-        match route.redirect {
-            None => unheard::problem(state, route, service),
-            Some(_) => redirects_to_itself(state, route)
-                .then(|| "its redirects lead back to it; remove one of them".to_owned()),
-        },
+        misconfiguration(state, route, service).map(|(_, problem)| problem),
         Some(tls.problem).filter(|problem| !problem.is_empty()),
     ];
     pb::RouteStatus {
@@ -101,12 +99,51 @@ fn status(
     }
 }
 
-fn redirects_to_itself(state: &State, route: &Route) -> bool {
+fn misconfiguration(
+    state: &State,
+    route: &Route,
+    service: &Service,
+) -> Option<(WarningKind, String)> {
+    match route.redirect {
+        None => Some((WarningKind::RoutePortClosed, unheard::problem(state, route, service)?)),
+        Some(_) => redirect_loop(state, route).map(|_| {
+            let problem = "its redirects lead back to it; remove one of them";
+            (WarningKind::RouteRedirectLoop, problem.to_owned())
+        }),
+    }
+}
+
+/// All warnings about routes and about the workers that serve them, except for certificates.
+pub fn warnings(state: &State) -> Vec<Warning> {
+    let of_routes = state.routes().filter_map(|(route, service)| {
+        // All routes of a loop share one object, so that the loop causes one alert.
+        let first = redirect_loop(state, route).into_iter().flatten().map(|it| &it.host).min();
+        let name = || format!("{}{}", first.unwrap_or(&route.host), route.path);
+        let tasks = || state.tasks_of_service(service.id);
+        let warning = match misconfiguration(state, route, service) {
+            Some((kind, problem)) => Warning::new(
+                kind,
+                &name(),
+                format!("route {}{}: {problem}", route.host, route.path),
+            ),
+            None if tasks().any(|it| it.is_wanted()) && !tasks().any(|it| it.serves()) => {
+                last_known(state, WarningKind::RoutePortClosed, &name())?
+            }
+            None => return None,
+        };
+        Some(Warning { services: vec![service.spec.name.clone()], ..warning })
+    });
+    of_routes.chain(ingress_warnings(state)).collect()
+}
+
+/// The routes that the redirects of `route` lead through, if they lead back to it.
+fn redirect_loop<'a>(state: &'a State, route: &'a Route) -> Option<Vec<&'a Route>> {
     let targets = std::iter::successors(Some(route), |from| {
         let host = from.redirect.as_deref().filter(|_| !from.strip)?;
         state.routes_of_host(host).map(|(to, _)| to).find(|to| to.path == from.path)
     });
-    targets.skip(1).take(REDIRECTS_MAX).any(|to| to.host == route.host)
+    let targets: Vec<_> = targets.skip(1).take(REDIRECTS_MAX).collect();
+    targets.iter().any(|to| to.host == route.host).then_some(targets)
 }
 
 /// No row shows these, so their private keys would be kept for ever, and a mistyped host would go unnoticed.
@@ -130,32 +167,47 @@ fn unused_uploads(state: &State) -> Option<String> {
 
 /// About workers that should serve routes and do not.
 pub fn node_warnings(state: &State) -> Vec<String> {
+    let warnings = ingress_warnings(state);
+    let failed = warnings.iter().take_while(|it| it.kind == WarningKind::IngressFailed).count();
+    let mut texts: Vec<String> = warnings.into_iter().map(|it| it.text).collect();
+    if failed > NAMED_MAX {
+        let summary = format!("{} more workers serve no routes", failed - NAMED_MAX);
+        texts.splice(NAMED_MAX..failed, [summary]);
+    }
+    texts
+}
+
+fn ingress_warnings(state: &State) -> Vec<Warning> {
     if !state.has_routes() {
         return Vec::new();
     }
     let ready = || state.nodes().filter(|node| node.state == NodeState::Ready);
     let troubled = ready().filter(|node| state.serves_routes(node)).filter_map(|node| {
         let trouble = state.ingress_troubles().get(&node.id)?;
-        Some(format!("worker {} serves no routes: {trouble}", node.name))
+        let text = format!("worker {} serves no routes: {trouble}", node.name);
+        Some(Warning::new(WarningKind::IngressFailed, &node.name, text))
     });
-    let mut warnings: Vec<String> = troubled.collect();
-    if warnings.len() > NAMED_MAX {
-        let more = warnings.split_off(NAMED_MAX).len();
-        warnings.push(format!("{more} more workers serve no routes"));
-    }
+    let mut warnings: Vec<Warning> = troubled.collect();
     let older = ready().filter(|node| node.description.understands() < KNOWS_ROUTES);
     let older: Vec<&str> = older.map(|node| node.name.as_str()).collect();
     if !older.is_empty() {
         let more = if older.len() > NAMED_MAX { ", …" } else { "" };
-        warnings.push(format!(
+        let text = format!(
             "workers of an older release serve no routes, and their tasks get no requests: {}{more}; \
              upgrade them (docs/upgrades.md)",
             older[..older.len().min(NAMED_MAX)].join(", ")
-        ));
+        );
+        warnings.push(Warning::new(WarningKind::IngressOutdated, "", text));
     }
     if ready().next().is_some() && !ready().any(|node| state.is_ingress_node(node)) {
         let fix = "`clusterctl cluster update --ingress-nodes none` lets all serve";
-        warnings.push(format!("no ready worker meets the constraints for serving routes; {fix}"));
+        let text = format!("no ready worker meets the constraints for serving routes; {fix}");
+        warnings.push(Warning::new(WarningKind::IngressConstraintsUnmet, "", text));
+    }
+    // If no worker is left, every site is down, which targets with a filter must learn too.
+    if let Some(first) = warnings.first_mut().filter(|_| serving_nodes(state).next().is_none()) {
+        let routed = state.services().filter(|it| !it.removed && !it.routes().is_empty());
+        first.services = routed.map(|it| it.spec.name.clone()).collect();
     }
     warnings
 }

@@ -47,6 +47,15 @@ pub async fn list_volumes(
     Ok(pb::ListVolumesResponse { volumes, index: view.applied_index })
 }
 
+/// The volumes that can cause a warning: those that have data or ask for backups.
+pub fn with_possible_warnings(state: &State, measured: &Measured, now_ms: u64) -> Vec<pb::Volume> {
+    let uncopied = cluster_planner::data::uncopied_companions(state);
+    let volumes = state
+        .volumes()
+        .filter(|(_, it)| !it.parts.is_empty() || it.spec.protection.backup_every_ms > 0);
+    volumes.map(|(name, it)| shown(state, name, it, measured, &uncopied, now_ms)).collect()
+}
+
 pub async fn create_volume(
     context: &Context,
     request: pb::CreateVolumeRequest,

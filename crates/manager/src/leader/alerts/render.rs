@@ -6,7 +6,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use cluster_input::quote::{one_line, shortened};
-use cluster_model::alerts::{Format, Message, Phase};
+use cluster_model::alerts::{Format, Message, Phase, WarningKind};
 use cluster_model::{State, TaskId};
 use serde_json::{Value, json};
 
@@ -113,13 +113,15 @@ pub fn body(letter: &Letter, format: Format) -> String {
     match format {
         Format::Json => {
             let at = UNIX_EPOCH + Duration::from_millis(message.at_ms.min(LAST_MS));
+            let objects = || message.objects.iter().map(|it| WarningKind::split(it));
             json!({
                 "id": letter.id,
                 "trouble": letter.trouble,
                 "cluster": letter.cluster,
                 "state": message.phase.name(),
                 "kind": message.trouble.map(|(_, kind)| kind.name()),
-                "objects": message.objects,
+                "warning": objects().find_map(|(_, kind)| kind).map(WarningKind::name),
+                "objects": objects().map(|(object, _)| object).collect::<Vec<_>>(),
                 "at": humantime::format_rfc3339_seconds(at).to_string(),
                 "text": plain(letter),
                 "lines": letter.lines,
@@ -326,10 +328,19 @@ mod tests {
     }
 
     #[test]
+    fn json_names_the_kind_of_a_warning_apart_from_its_object() {
+        let mut letter = Letter::test(&State::default(), "ops", 0);
+        letter.message.objects = vec![WarningKind::BackupFailed.qualify("volume db")];
+        let sent = json_body(&letter, Format::Json);
+        assert_eq!(sent["warning"], "backup_failed");
+        assert_eq!(sent["objects"], json!(["volume db"]));
+    }
+
+    #[test]
     fn json_has_the_promised_fields() {
         let expected = json!({
             "id": "0000000000001", "trouble": "0000000000002", "cluster": "prod", "state": "began",
-            "kind": "service_fails", "objects": ["api"], "at": "2026-09-21T14:13:20Z",
+            "kind": "service_fails", "warning": null, "objects": ["api"], "at": "2026-09-21T14:13:20Z",
             "text": "[prod] api fails\nError: no\\u{1b}[2K\nMore: clusterctl explain api",
             "lines": ["Error: no\\u{1b}[2K"],
         });

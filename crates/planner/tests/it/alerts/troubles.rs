@@ -4,9 +4,9 @@ use cluster_model::alerts::Kind::{
     self, JobFailed, NodeDown, ServiceDown, ServiceFails, ServiceWaits, Storm, UpdateFailed,
 };
 use cluster_model::alerts::Phase::{Began, Ended, Reminder};
+use cluster_model::alerts::{Warning, WarningKind};
 use cluster_model::spec::{Disconnect, FailureAction, Mode, Overlap, RestartCondition, Schedule};
 use cluster_model::{Command, NodeId};
-use cluster_planner::alerts::Warning;
 
 use super::{HOUR, MINUTE, OPS, Watched};
 use crate::world::{BAD, CRASH, MIB, UNREADY, spec};
@@ -279,10 +279,8 @@ fn assert_one_trouble_until_a_launch_succeeds(
 #[test]
 fn a_warning_counts_after_a_minute_and_survives_a_leader_that_does_not_know_it_yet() {
     let mut world = Watched::new(1);
-    let warning = |seconds: u64| Warning {
-        object: "manager m2".into(),
-        text: format!("manager m2 is late by {seconds} s"),
-        ..Warning::default()
+    let warning = |seconds: u64| {
+        Warning::new(WarningKind::ManagerOverloaded, "m2", format!("m2 is late by {seconds} s"))
     };
     for seconds in 0..10 * MINUTE {
         world.warnings = vec![warning(seconds)];

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster_model::Observed;
 use cluster_model::spec::Protocol;
+use cluster_model::task::condition::OOM_KILLED;
 use cluster_runtime::Stats;
 use tokio::time::Instant;
 
@@ -115,7 +116,7 @@ fn memory(killed: u64) -> Option<String> {
         1 => "one of its processes".to_owned(),
         _ => format!("{killed} of its processes"),
     };
-    Some(format!("out of memory: the kernel killed {processes}; a higher --limit-memory helps"))
+    Some(format!("{OOM_KILLED}{processes}; a higher --limit-memory helps"))
 }
 
 fn zombies(count: u64) -> Option<String> {

@@ -33,18 +33,22 @@ pub async fn get_data_settings(
     request: pb::GetDataSettingsRequest,
 ) -> Result<pb::GetDataSettingsResponse, Failure> {
     let view = context.read(request.stale).await?;
-    let kept = view.state.data_settings().clone();
+    Ok(pb::GetDataSettingsResponse { index: view.applied_index, ..data_settings(&view.state) })
+}
+
+pub fn data_settings(state: &State) -> pb::GetDataSettingsResponse {
+    let kept = state.data_settings().clone();
     let settings = pb::DataSettings {
         backup_to: kept.backup_to,
         backup_credentials: kept.backup_credentials,
         volume_copies: 1 + u32::from(kept.second_copy),
     };
-    Ok(pb::GetDataSettingsResponse {
+    pb::GetDataSettingsResponse {
         settings: Some(settings),
         state_backup_at_ms: kept.state_backup_at_ms,
         state_backup_error: kept.state_backup_error.unwrap_or_default(),
-        index: view.applied_index,
-    })
+        index: 0,
+    }
 }
 
 pub async fn update_data_settings(

@@ -1,0 +1,26 @@
+//! The leader's metrics of log targets and alert targets.
+
+use std::collections::BTreeMap;
+
+use cluster_daemon::metrics::Exposition;
+use cluster_model::State;
+use cluster_pb::dispatcher::v1::LogReport;
+
+/// `reports` is keyed by node name. Each node has its own series, because a sum would fall while a worker is away,
+/// which Prometheus would take for a counter reset.
+pub(super) fn write(text: &mut Exposition, state: &State, reports: &BTreeMap<String, LogReport>) {
+    for (name, target) in &state.monitoring().log_targets {
+        for (node, report) in reports {
+            let Some(progress) = report.targets.iter().find(|it| it.id == target.id) else {
+                continue;
+            };
+            text.add(super::LOG_TARGET_UP, &[name, node], progress.error.is_empty().into());
+            text.add(super::LOG_LINES_SENT, &[name, node], progress.sent_lines as f64);
+            text.add(super::LOG_LINES_LOST, &[name, node], progress.lost_lines as f64);
+            text.add(super::LOG_GAPS, &[name, node], progress.uncounted_gaps as f64);
+        }
+    }
+    for (name, target) in &state.monitoring().alerts.targets {
+        text.add(super::ALERT_TARGET_UP, &[name], target.failure.is_none().into());
+    }
+}

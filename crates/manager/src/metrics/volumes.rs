@@ -1,0 +1,72 @@
+//! The leader's metrics of volumes, their second copies and backups. An unknown value has no series.
+
+use cluster_daemon::metrics::Exposition;
+use cluster_model::State;
+use cluster_model::volume::copies::CopyState;
+use cluster_model::volume::{Outcome, Part, PartName, Volume};
+use cluster_planner::data::backups::is_overdue;
+
+use super::seconds;
+use crate::dispatch::volumes::Measured;
+
+pub(super) fn write(text: &mut Exposition, state: &State, measured: &Measured, now_ms: u64) {
+    for (name, volume) in state.volumes() {
+        write_volume(text, state, (name, volume), measured, now_ms);
+    }
+    let settings = state.data_settings();
+    if !settings.backup_to.is_empty() {
+        text.add(super::STATE_BACKUP_FAILED, &[], settings.state_backup_error.is_some().into());
+        if let at_ms @ 1.. = settings.state_backup_at_ms {
+            text.add(super::STATE_BACKUP_AGE, &[], seconds(now_ms.saturating_sub(at_ms)));
+        }
+    }
+}
+
+pub(super) fn write_volume(
+    text: &mut Exposition,
+    state: &State,
+    (name, volume): (&str, &Volume),
+    measured: &Measured,
+    now_ms: u64,
+) {
+    let protection = &volume.spec.protection;
+    let failed = |outcome: &Option<Outcome>| outcome.as_ref().map(|it| it.error.is_some().into());
+    for (part_name, part) in &volume.parts {
+        let measurement = |epoch| measured.get(&(name.to_owned(), *part_name, epoch));
+        let space = measurement(part.epoch).filter(|it| it.size_bytes > 0);
+        let lag_ms = part.second.as_ref().and_then(|second| {
+            measurement(second.epoch).and_then(|it| it.age_ms).or(match second.state {
+                CopyState::Late { as_of_ms } => as_of_ms.map(|at_ms| now_ms.saturating_sub(at_ms)),
+                CopyState::Filling | CopyState::Current => None,
+            })
+        });
+        let (needs_copy, backups) = (protection.second_copy && part.written, &part.backups);
+        let backup_age_ms = backups.last.as_ref().map(|last| now_ms.saturating_sub(last.at_ms));
+        let overdue = (protection.backup_every_ms > 0).then(|| is_overdue(volume, part, now_ms));
+        let label = part_label(state, *part_name);
+        for (metric, value) in [
+            (super::VOLUME_USED, space.and_then(|it| it.used_bytes).map(|bytes| bytes as f64)),
+            (super::VOLUME_SIZE, space.map(|it| it.size_bytes as f64)),
+            (super::REPLICATION_UP, needs_copy.then(|| is_replicated(state, part).into())),
+            (super::REPLICATION_LAG, lag_ms.map(seconds)),
+            (super::BACKUP_AGE, backup_age_ms.map(seconds)),
+            (super::BACKUP_OVERDUE, overdue.map(f64::from)),
+            (super::BACKUP_FAILED, failed(&backups.backed_up)),
+            (super::BACKUP_CHECK_FAILED, failed(&backups.checked)),
+        ] {
+            value.into_iter().for_each(|value| text.add(metric, &[name, &label], value));
+        }
+    }
+}
+
+fn is_replicated(state: &State, part: &Part) -> bool {
+    part.second.as_ref().is_some_and(|it| it.state == CopyState::Current && !state.is_down(it.node))
+}
+
+/// The name that `volume ls` shows.
+fn part_label(state: &State, part: PartName) -> String {
+    match part {
+        PartName::Node(id) => state.node(id).map_or_else(|| id.to_string(), |it| it.name.clone()),
+        _ => part.to_string(),
+    }
+}

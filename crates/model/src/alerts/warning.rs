@@ -1,0 +1,120 @@
+//! The warnings of `cluster info`. A kind and an object identify a warning, while its text may change.
+
+macro_rules! warning_kinds {
+    ($($kind:ident: $name:literal, $prefix:literal;)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum WarningKind {
+            $($kind,)*
+        }
+
+        impl WarningKind {
+            pub const ALL: &[Self] = &[$(Self::$kind,)*];
+
+            /// The stable name for webhooks and scripts.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+
+            /// Returns the object of a warning about `name`, which is empty if the kind concerns the whole cluster.
+            pub fn object(self, name: &str) -> String {
+                let prefix = match self {
+                    $(Self::$kind => $prefix,)*
+                };
+                format!("{prefix}{name}")
+            }
+        }
+    };
+}
+
+// The columns are the kind, its name and the prefix of its object. Some objects are whole clauses, because 0.3.0 sent
+// those and receivers may match them.
+warning_kinds! {
+    ManagerSilent: "manager_silent", "";
+    ManagerLeaving: "manager_leaving", "manager ";
+    ManagerOverloaded: "manager_overloaded", "manager ";
+    ManagerSnapshotFailed: "manager_snapshot_failed", "manager ";
+    ManagerDiskAlmostFull: "manager_disk_almost_full", "manager ";
+    ManagerCertificateNotRenewed: "manager_certificate_not_renewed", "manager ";
+    ManagerPanicked: "manager_panicked", "manager ";
+    ManagerNotReplaced: "manager_not_replaced", "spare managers";
+    NodeUnhealthy: "node_unhealthy", "node ";
+    NodeDiskAlmostFull: "node_disk_almost_full", "node ";
+    NodeCertificateNotRenewed: "node_certificate_not_renewed", "node ";
+    NodePanicked: "node_panicked", "node ";
+    IngressFailed: "ingress_failed", "worker ";
+    IngressOutdated: "ingress_outdated", "workers of an older release serve no routes";
+    IngressConstraintsUnmet: "ingress_constraints_unmet", "no ready worker meets the constraints for serving routes";
+    RoutePortClosed: "route_port_closed", "route ";
+    RouteRedirectLoop: "route_redirect_loop", "route ";
+    CertificateUnavailable: "certificate_unavailable", "the certificate of ";
+    CertificateExpiring: "certificate_expiring", "the certificate of ";
+    CertificateExpired: "certificate_expired", "the certificate of ";
+    CertificateNotRevoked: "certificate_not_revoked", "the certificate of ";
+    AcmeStaging: "acme_staging", "new certificates come from the staging server of Let's Encrypt";
+    RouteCaRotating: "route_ca_rotating", "the CA for routes";
+    BackupTargetMissing: "backup_target_missing", "volumes ask for backups";
+    BackupPasswords: "backup_passwords", "the backup target";
+    BackupStateKey: "backup_state_key", "the backup target";
+    BackupSecondWriter: "backup_second_writer", "the backup target";
+    StateBackupFailed: "state_backup_failed", "the last backup of the cluster's state failed";
+    StateBackupOverdue: "state_backup_overdue", "the backup of the cluster's state is overdue";
+    VolumeLost: "volume_lost", "volume ";
+    VolumeAlmostFull: "volume_almost_full", "volume ";
+    VolumeNotResized: "volume_not_resized", "volume ";
+    VolumeNotConverted: "volume_not_converted", "volume ";
+    VolumeMoveFailed: "volume_move_failed", "volume ";
+    SecondCopyMissing: "second_copy_missing", "volume ";
+    SecondCopyStalled: "second_copy_stalled", "volume ";
+    ReplacementCopyStalled: "replacement_copy_stalled", "volume ";
+    TakeoverBlocked: "takeover_blocked", "volume ";
+    BackupImpossible: "backup_impossible", "volume ";
+    BackupOverdue: "backup_overdue", "volume ";
+    BackupFailed: "backup_failed", "volume ";
+    BackupCheckFailed: "backup_check_failed", "volume ";
+    RestoreFailed: "restore_failed", "volume ";
+    RollbackFailed: "rollback_failed", "volume ";
+    LogTargetFails: "log_target_fails", "log target ";
+    LogLinesLost: "log_lines_lost", "log target ";
+    LogForwardingOutdated: "log_forwarding_outdated", "log forwarding";
+}
+
+impl WarningKind {
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.name() == name)
+    }
+
+    /// Returns the object as troubles and messages store it. The kind is part of that string because `apply`
+    /// identifies a trouble by [`super::Kind::key`], which must be the same in every release.
+    pub fn qualify(self, object: &str) -> String {
+        format!("{object}#{}", self.name())
+    }
+
+    /// Reverses [`Self::qualify`]. Other troubles, and warnings that 0.3.0 recorded, have no kind of warning.
+    pub fn split(stored: &str) -> (&str, Option<Self>) {
+        match stored.rsplit_once('#') {
+            Some((object, name)) => (object, Self::from_name(name)),
+            None => (stored, None),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Warning {
+    pub kind: WarningKind,
+    pub object: String,
+    pub text: String,
+    /// Names of the nodes whose loss would explain the warning.
+    pub nodes: Vec<String>,
+    /// Names of the affected services, for the filters of alert targets.
+    pub services: Vec<String>,
+}
+
+impl Warning {
+    /// `name` is passed to [`WarningKind::object`].
+    pub fn new(kind: WarningKind, name: &str, text: impl Into<String>) -> Self {
+        let (nodes, services) = (Vec::new(), Vec::new());
+        Self { kind, object: kind.object(name), text: text.into(), nodes, services }
+    }
+}
