@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::{OnError, Scope, chain};
+use cluster_daemon::{OnError, Scope, chain, merge_sorted};
 use cluster_identity::{ChannelOptions, TlsClient, connect};
 use cluster_model::TaskId;
 use cluster_pb::dispatcher::v1 as pb;
@@ -44,6 +44,8 @@ const LINE_MAX: usize = TEXT_MAX / 2;
 const MESSAGES_MAX: usize = 8;
 /// How often a task that is followed but has no container yet is looked at.
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
+/// When following, a task that is silent for this long has sent its backlog, and no longer delays the others.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What outlasts sessions.
 pub struct Logs {
@@ -169,7 +171,10 @@ async fn publish(
         if !request.route.is_empty() {
             streams.push(access_log::lines(&node, &request));
         }
-        let mut lines = stream::select_all(streams).ready_chunks(LINES_MAX);
+        let idle_timeout = request.follow.then_some(IDLE_TIMEOUT);
+        let lines =
+            merge_sorted(stream::iter(streams).boxed(), |line| line.unix_nanos, idle_timeout);
+        let mut lines = lines.ready_chunks(LINES_MAX);
         while let Some(ready) = lines.next().await {
             if !outlet.lines(ready).await {
                 return;

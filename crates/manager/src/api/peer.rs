@@ -17,8 +17,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::node_of;
+use crate::api::control::logs::coverage;
 use crate::context::Context;
-use crate::dispatch::logs::{LogSubject, QUEUE, outgoing};
+use crate::dispatch::logs::{LogSources, LogSubject, outgoing};
 use crate::dispatch::{archives, exec, loads};
 use crate::managers::admission::{self, Newcomer};
 use crate::managers::{change, survey};
@@ -65,7 +66,8 @@ impl Peer for PeerService {
         let pb::CollectLogsRequest { request, newer_request, kept_task_ids, .. } =
             request.into_inner();
         let request = request.or(newer_request).ok_or_else(missing)?;
-        let (lines, gathered) = mpsc::channel(QUEUE);
+        // A silent keeper must not delay the others, so their lines are merged as if they were followed.
+        let (lines, gathered) = LogSources::new(request.follow || !kept_task_ids.is_empty());
         let (calls, logs) = (&self.context.dispatch.calls, self.context.dispatch.logs.clone());
         if !kept_task_ids.is_empty() {
             let tasks: Vec<_> = kept_task_ids.iter().filter_map(|id| id.parse().ok()).collect();
@@ -79,8 +81,11 @@ impl Peer for PeerService {
             "" => LogSubject::Service(request.service.parse().map_err(unknown)?),
             text => LogSubject::Task(text.parse().map_err(unknown)?),
         };
+        let mut response =
+            Response::<Self::CollectLogsStream>::new(Box::pin(outgoing(calls, gathered)));
+        coverage::write_header(response.metadata_mut(), &logs.local_workers(&wanted));
         calls.spawn("collect lines", OnError::Log, logs.collect(wanted, request, lines));
-        Ok(Response::new(Box::pin(outgoing(calls, gathered))))
+        Ok(response)
     }
 
     async fn ask_images(

@@ -11,6 +11,7 @@
 mod access;
 mod keepers;
 mod kept;
+mod sources;
 mod wanted;
 
 use std::collections::HashMap;
@@ -27,10 +28,10 @@ use cluster_raft::RaftNode;
 use cluster_wire::{Code, Failure};
 use futures::{Stream, StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use self::keepers::Keepers;
+pub use self::sources::{LogSources, LogStream, time_of};
 use self::wanted::LineRange;
 pub use self::wanted::LogSubject;
 use super::table::{Mailbox, SessionTable};
@@ -56,16 +57,13 @@ pub type LogItem = Result<control::LogsResponse, Status>;
 pub type LogSender = mpsc::Sender<LogItem>;
 
 /// The stream for a reader. If it ends because this manager stops, an error shows the reader that it is incomplete.
-pub fn outgoing(
-    calls: &Scope,
-    lines: mpsc::Receiver<LogItem>,
-) -> impl Stream<Item = LogItem> + use<> {
+pub fn outgoing(calls: &Scope, lines: LogStream) -> impl Stream<Item = LogItem> + use<> {
     let stopping = calls.token();
     let end = stream::once(async move {
         let message = "this manager stops: another one goes on";
         stopping.is_cancelled().then(|| Err(Failure::new(Code::Stopping, message).into()))
     });
-    ReceiverStream::new(lines).chain(end.filter_map(std::future::ready))
+    lines.chain(end.filter_map(std::future::ready))
 }
 
 pub struct LogRequests {
@@ -118,7 +116,7 @@ impl LogRequests {
         self: Arc<Self>,
         wanted: LogSubject,
         request: control::LogsRequest,
-        lines: LogSender,
+        lines: LogSources,
     ) {
         if let LogSubject::Route = wanted {
             return self.collect_access(request, lines).await;
@@ -130,7 +128,7 @@ impl LogRequests {
         loop {
             let state = self.raft.view().state;
             if let Some(node) = self.ask(&state, &wanted, &range, &mut asked, &lines) {
-                return interrupt(&lines, format!("worker {node} is here again")).await;
+                return interrupt(&lines.open(), format!("worker {node} is here again")).await;
             }
             if !request.follow || wanted.is_over(&state) {
                 return;
@@ -144,6 +142,12 @@ impl LogRequests {
                 () = lines.closed() => return,
             }
         }
+    }
+
+    /// The workers with wanted lines whose sessions are on this manager.
+    pub fn local_workers(&self, wanted: &LogSubject) -> Vec<NodeId> {
+        let nodes = wanted.ready_nodes(&self.raft.view().state).into_iter();
+        nodes.filter(|node| self.sessions.get(*node).is_some()).collect()
     }
 
     /// Returns when nothing new will come.
@@ -176,7 +180,7 @@ impl LogRequests {
         wanted: &LogSubject,
         range: &LineRange,
         asked: &mut AskedSessions,
-        lines: &LogSender,
+        lines: &LogSources,
     ) -> Option<String> {
         let mut by_node: HashMap<NodeId, Vec<&Task>> = HashMap::new();
         for task in wanted.tasks(state) {
@@ -210,15 +214,13 @@ impl LogRequests {
         mailbox: &Mailbox,
         tasks: Vec<&Task>,
         range: &LineRange,
-        lines: &LogSender,
+        lines: &LogSources,
     ) {
         // It would send all its lines.
         if range.search.is_some() && !mailbox.knows.search && !tasks.is_empty() {
             let name = state.node(node).map_or("", |node| &node.name);
             let text = format!("worker {name} is too old to search: its lines are missing");
-            let lines = lines.clone();
-            let tell = async move { drop(lines.send(notice(text)).await) };
-            self.calls.spawn("log request", OnError::Log, tell);
+            lines.notify(text);
             return;
         }
         for (tasks, request) in range.split(tasks) {
@@ -238,12 +240,13 @@ impl LogRequests {
         worker: &mpsc::Sender<Out>,
         sources: HashMap<String, LineLabel>,
         request: pb::LogRequest,
-        lines: &LogSender,
+        lines: &LogSources,
     ) {
         let node_name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let id = ids::request_id();
         let message = pb::LogRequest { request_id: id.clone(), ..request };
         let follow = message.follow;
+        let lines = lines.open();
         let (opened, open) = oneshot::channel();
         let pending = PendingRequest {
             node,
@@ -256,7 +259,7 @@ impl LogRequests {
         let sent =
             self.register(id.clone(), pending) && worker.try_send(Out::LogRequest(message)).is_ok();
         let worker = Silent { node, node_name, was_down: is_down(state, node) };
-        let waiting = self.clone().give_up(id, worker, lines.clone(), sent.then_some(open));
+        let waiting = self.clone().give_up(id, worker, lines, sent.then_some(open));
         self.calls.spawn("log request", OnError::Log, waiting);
     }
 

@@ -195,3 +195,56 @@ async fn of_two_keepers_the_one_with_the_newest_line_is_believed() {
     }
     assert_eq!(next(&mut reader).await, None);
 }
+
+#[tokio::test]
+async fn lines_beyond_the_reorder_buffer_are_in_order() {
+    let cluster = Cluster::of(2).await;
+    let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
+    let mut newer = one.ready(&cluster.managers[0]).await;
+    let mut older = two.ready(&cluster.managers[1]).await;
+    cluster.service("web", 2, 0).await;
+    newer.run(1).await;
+    older.run(1).await;
+    let request = control::LogsRequest { service: "web".into(), ..Default::default() };
+    let mut reader = cluster.control(0).logs(request).await.unwrap().into_inner();
+    // Each worker sends more than the 16 MiB that are buffered.
+    for (session, times) in [(&mut newer, 41..=80), (&mut older, 1..=40)] {
+        let (request, stream) = (asked(session).await, session.publish());
+        tokio::spawn(async move {
+            for time in times {
+                stream.send(lines(&request, &[(time, &"x".repeat(500_000))])).await.unwrap();
+            }
+        });
+    }
+    let mut times = Vec::new();
+    while let Some(Item::Line(line)) = reader.message().await.unwrap().and_then(|it| it.item) {
+        times.push(line.unix_nanos);
+    }
+    assert_eq!(times, Vec::from_iter(1..=80));
+}
+
+#[tokio::test]
+async fn a_silent_manager_is_named_only_if_a_worker_is_unaccounted_for() {
+    let mut cluster = Cluster::with_lease(2, std::time::Duration::from_secs(10)).await;
+    let spare = cluster.spare().await;
+    let worker = cluster.worker("worker-1").await;
+    let mut session = worker.ready(&cluster.managers[1]).await;
+    cluster.service("web", 1, 0).await;
+    session.run(1).await;
+    let other = cluster.worker("worker-2").await;
+    let mut hidden = other.ready(&cluster.managers[spare]).await;
+    cluster.service("api", 1, 0).await;
+    hidden.run(1).await;
+    cluster.managers[spare].kill();
+    let read = async |service: &str| {
+        let request = control::LogsRequest { service: service.into(), ..Default::default() };
+        cluster.control(0).logs(request).await.unwrap().into_inner()
+    };
+    let notice = next(&mut read("api").await).await.unwrap();
+    assert!(notice.ends_with("are missing"), "{notice}");
+    let mut reader = read("web").await;
+    let request = asked(&mut session).await;
+    session.publish().send(lines(&request, &[(1, "all")])).await.unwrap();
+    assert_eq!(next(&mut reader).await.as_deref(), Some("web.1 worker-1 all"));
+    assert_eq!(next(&mut reader).await, None);
+}

@@ -3,6 +3,7 @@
 //! The work is done in short steps on other threads, and only so many steps run at once on a worker. A reader that
 //! pauses holds no turn, and its pause does not count as time.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,6 +25,9 @@ pub const TURNS: usize = 4;
 const TIME_MAX: Duration = Duration::from_secs(30);
 /// Chunks of a file in one step: a megabyte.
 const STEP_CHUNKS: usize = 16;
+/// Tasks are merged by time in groups. These bound the open files and the buffered lines of a group.
+const MERGED_TASKS_MAX: usize = 256;
+const MERGED_BYTES_MAX: usize = 2 * TAIL_BYTES_MAX;
 const FOLLOW_PERIOD: Duration = Duration::from_millis(100);
 const NANOS_PER_MS: u64 = 1_000_000;
 
@@ -85,6 +89,24 @@ struct Scan {
     selection: Selection,
 }
 
+/// A scan whose next lines wait for their turn in the merge.
+struct Cursor {
+    scan: Scan,
+    lines: VecDeque<Found>,
+    /// The scan has not yet read all that was written before the request.
+    has_more: bool,
+}
+
+/// The state of a merge of several tasks.
+#[derive(Default)]
+struct Merge {
+    follow: bool,
+    /// The key begins with the time of the cursor's next line.
+    cursors: BTreeMap<(u64, TaskId), Cursor>,
+    /// The scans that have sent their backlog, and may find more later.
+    followed: Vec<Scan>,
+}
+
 impl Search<'_> {
     async fn in_last_lines(
         &mut self,
@@ -113,19 +135,14 @@ impl Search<'_> {
         request: &pb::LogRequest,
         query: &Arc<Query>,
     ) -> Result<(), Stop> {
-        let mut followed = Vec::new();
-        // One after the other, so that only one holds back its tail.
-        for task in request.task_ids.iter().filter_map(|id| id.parse().ok()) {
-            let scan = Scan { task, reader: None, selection: Selection::new(query) };
-            let mut scan = self.scan(scan, runtime, query).await?;
-            if scan.selection.is_cut {
-                let most = TAIL_BYTES_MAX >> 20;
-                let text = format!("gives only the last {most} MiB of the tail of task {task}");
-                self.outlet.notice(text).await;
-            }
-            scan.selection.end_tail();
-            followed.extend(self.conclude(scan, !request.follow).await?);
+        let mut merge = Merge { follow: request.follow, ..Merge::default() };
+        let merged = self.backlog(runtime, &request.task_ids, query, &mut merge).await;
+        // After a timeout, the reader still gets what was found.
+        for cursor in merge.cursors.into_values() {
+            self.send(&cursor.scan.task.to_string(), cursor.lines, 0).await?;
         }
+        merged?;
+        let mut followed = merge.followed;
         while !followed.is_empty() {
             tokio::time::sleep(FOLLOW_PERIOD).await;
             for scan in std::mem::take(&mut followed) {
@@ -141,6 +158,67 @@ impl Search<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Sends what the tasks wrote before the request, in the order of time.
+    async fn backlog(
+        &mut self,
+        runtime: &dyn Runtime,
+        tasks: &[String],
+        query: &Arc<Query>,
+        merge: &mut Merge,
+    ) -> Result<(), Stop> {
+        let mut bytes = 0;
+        for task in tasks.iter().filter_map(|id| id.parse().ok()) {
+            let mut scan = Scan { task, reader: None, selection: Selection::new(query) };
+            let (files, since) = (runtime.log_files(&container_id(task)), query.since_unix_nanos);
+            scan = self.step(move || scan.catch_up(files, since).map(|()| scan)).await??;
+            bytes +=
+                self.refill(Cursor { scan, lines: VecDeque::new(), has_more: true }, merge).await?;
+            if bytes > MERGED_BYTES_MAX || merge.cursors.len() >= MERGED_TASKS_MAX {
+                self.drain(merge).await?;
+                bytes = 0;
+            }
+        }
+        self.drain(merge).await
+    }
+
+    async fn drain(&mut self, merge: &mut Merge) -> Result<(), Stop> {
+        while let Some((_, mut cursor)) = merge.cursors.pop_first() {
+            let until = merge.cursors.keys().next().map_or(u64::MAX, |(time, _)| *time);
+            let due = cursor.lines.iter().take_while(|it| it.line.unix_nanos <= until).count();
+            self.send(&cursor.scan.task.to_string(), cursor.lines.drain(..due), 0).await?;
+            self.refill(cursor, merge).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads until the cursor has a line, and returns it to the merge. The result is the size of what was buffered.
+    async fn refill(&mut self, cursor: Cursor, merge: &mut Merge) -> Result<usize, Stop> {
+        let Cursor { mut scan, mut lines, mut has_more } = cursor;
+        let (task, mut bytes) = (scan.task, 0);
+        while lines.is_empty() && has_more {
+            (has_more, scan) = self.step(move || scan.read().map(|more| (more, scan))).await??;
+            if !has_more {
+                if scan.selection.is_cut {
+                    let most = TAIL_BYTES_MAX >> 20;
+                    let text = format!("gives only the last {most} MiB of the tail of task {task}");
+                    self.outlet.notice(text).await;
+                }
+                scan.selection.end_tail();
+                if !merge.follow || scan.selection.is_over {
+                    scan.selection.finish();
+                }
+            }
+            bytes = scan.selection.buffered_bytes();
+            lines = scan.selection.found();
+        }
+        if let Some(next) = lines.front() {
+            merge.cursors.insert((next.line.unix_nanos, task), Cursor { scan, lines, has_more });
+        } else if merge.follow && !scan.selection.is_over {
+            merge.followed.push(scan);
+        }
+        Ok(bytes)
     }
 
     /// Goes through what the task has written until now.
@@ -224,6 +302,10 @@ impl Scan {
             match reader.read()? {
                 Some(chunk) if !self.selection.is_over => self.selection.take(&chunk),
                 _ => return Ok(false),
+            }
+            // Each task of a merge buffers the lines of its last step.
+            if self.selection.has_found() {
+                break;
             }
         }
         Ok(true)

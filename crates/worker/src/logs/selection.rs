@@ -111,6 +111,16 @@ impl Selection {
         self.tail = None;
     }
 
+    /// Whether [`Self::found`] would return lines.
+    pub fn has_found(&self) -> bool {
+        self.tail.is_none() && !self.found.lines.is_empty()
+    }
+
+    /// The memory that waiting lines take.
+    pub fn buffered_bytes(&self) -> usize {
+        self.found.bytes + self.before.bytes
+    }
+
     /// What can be shown by now.
     pub fn found(&mut self) -> VecDeque<Found> {
         match self.tail {

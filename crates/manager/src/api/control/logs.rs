@@ -1,37 +1,39 @@
 //! `Logs`: lines of all replicas, wherever they run and whichever manager their workers talk to.
 //!
+//! Each worker merges its tasks by time, and each manager merges its workers, so memory does not grow with the lines.
+//!
 //! *On failure* of another manager while lines are followed, the stream ends and the reader asks again; see
 //! [`crate::dispatch::logs`].
 
+pub(crate) mod coverage;
 mod last_lines;
+mod reorder;
 
 use std::time::Duration;
 
 use cluster_daemon::OnError;
 use cluster_model::{NodeState, Service, ServiceId, State};
 use cluster_pb::control::v1 as pb;
-use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::peer::v1::CollectLogsRequest;
 use cluster_wire::error::code_of;
 use cluster_wire::{Code, Failure};
 use futures::Stream;
-use prost::Message as _;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::{Status, Streaming};
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Response, Status, Streaming};
 
+use self::coverage::Coverage;
 use crate::context::Context;
-use crate::dispatch::logs::{LogItem, LogSender, LogSubject, QUEUE, interrupt, notice, outgoing};
+use crate::dispatch::logs::{
+    LogSender, LogSources, LogSubject, QUEUE, interrupt, notice, outgoing,
+};
 use crate::lookup;
 
-/// Lines held back to be put in order; past that they go out as they are.
-const SORTED_MAX: usize = 100_000;
-/// Bytes of such lines.
-const SORTED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// When following: how long the first lines are gathered and put in order.
-const FIRST_LINES: Duration = Duration::from_millis(300);
 /// How long another manager may take to take the request.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same if the other managers have the sessions of all wanted workers. A worker may have just changed its manager.
+const UNNEEDED_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// When following: how often one that did not is asked again.
 const PEER_PERIOD: Duration = Duration::from_secs(1);
 const SILENT: &str = "did not answer";
@@ -73,26 +75,31 @@ pub async fn run(
         LogSubject::Task(id) => request.task = id.to_string(),
         LogSubject::Stack(_) | LogSubject::Route => {}
     }
-    let (lines, direct) = mpsc::channel(QUEUE);
-    for text in notices {
-        // The queue is empty and longer than the list of notices.
-        let _ = lines.try_send(notice(text));
-    }
+    let (lines, direct) = LogSources::new(request.follow);
+    notices.into_iter().for_each(|text| lines.notify(text));
+    let local = context.dispatch.logs.local_workers(&wanted).into_iter().collect();
+    let coverage =
+        Coverage::new(&wanted.ready_nodes(state) - &local, context.peers.others(state).count());
     let calls = &context.dispatch.calls;
     for manager in context.peers.others(state) {
         let (name, address) = (manager.name.clone(), manager.address.clone());
-        let (context, request, lines) = (context.clone(), request.clone(), lines.clone());
-        let asking = ask_manager(context, name, address, wanted.clone(), request, lines);
+        let (context, request, lines) = (context.clone(), request.clone(), lines.open());
+        let asking =
+            ask_manager(context, name, address, wanted.clone(), request, lines, coverage.clone());
         calls.spawn("ask a manager for lines", OnError::Log, asking);
     }
     let (all, gathered) = mpsc::channel(QUEUE);
     let adding = last_lines::add(context.clone(), wanted.clone(), request.clone(), direct, all);
     calls.spawn("add last lines", OnError::Log, adding);
     let (out, receiver) = mpsc::channel(QUEUE);
-    calls.spawn("merge lines", OnError::Log, merge(gathered, out, request.follow));
+    calls.spawn(
+        "reorder lines",
+        OnError::Log,
+        reorder::run(gathered, out, request.follow, reorder::LINES_MAX),
+    );
     let collecting = context.dispatch.logs.clone().collect(wanted, request, lines);
     calls.spawn("collect lines", OnError::Log, collecting);
-    Ok(outgoing(calls, receiver))
+    Ok(outgoing(calls, Box::pin(ReceiverStream::new(receiver))))
 }
 
 /// The service whose tasks write. One with a schedule runs nothing itself: its latest job does.
@@ -124,11 +131,11 @@ async fn open_peer(
     context: &Context,
     address: &str,
     request: &CollectLogsRequest,
-) -> Result<Streaming<pb::LogsResponse>, &'static str> {
+) -> Result<Response<Streaming<pb::LogsResponse>>, &'static str> {
     let opened = async {
         let mut peer = context.peers.dedicated(address).map_err(|_| SILENT)?;
         let call = peer.collect_logs(request.clone()).await;
-        call.map(tonic::Response::into_inner).map_err(|status| match code_of(&status) {
+        call.map_err(|status| match code_of(&status) {
             Some(Code::InvalidField) if request.request.is_none() => "is too old for this request",
             _ => SILENT,
         })
@@ -143,6 +150,7 @@ async fn ask_manager(
     wanted: LogSubject,
     request: pb::LogsRequest,
     lines: LogSender,
+    coverage: Coverage,
 ) {
     let missing =
         |why| notice(format!("manager {name} {why}: lines of workers that talk to it are missing"));
@@ -151,11 +159,23 @@ async fn ask_manager(
         true => CollectLogsRequest { newer_request: Some(request.clone()), ..Default::default() },
         false => CollectLogsRequest { request: Some(request.clone()), ..Default::default() },
     };
-    let mut stream = match open_peer(&context, &address, &call).await {
-        Ok(stream) => stream,
+    let is_unneeded = async {
+        sleep(UNNEEDED_PEER_TIMEOUT).await;
+        coverage.is_complete().await
+    };
+    let opened = tokio::select! {
+        opened = open_peer(&context, &address, &call) => opened,
+        true = is_unneeded, if !follow => return,
+    };
+    coverage.record(opened.as_ref().ok().map(Response::metadata));
+    let mut stream = match opened {
+        Ok(response) => response.into_inner(),
         Err(why) => {
-            // The reader may have gone.
-            let _ = lines.send(missing(why)).await;
+            // A reader that follows also wants later tasks, which may run on that manager's workers.
+            if follow || !coverage.is_complete().await {
+                // The reader may have gone.
+                let _ = lines.send(missing(why)).await;
+            }
             if !follow {
                 return;
             }
@@ -191,58 +211,6 @@ async fn ask_manager(
                 let _ = lines.send(missing(SILENT)).await;
                 return;
             }
-        }
-    }
-}
-
-/// Puts lines in the order of their times: all of them when not following, else those that are
-/// there at the start; later ones go out as they come.
-async fn merge(mut gathered: mpsc::Receiver<LogItem>, out: LogSender, follow: bool) {
-    let (mut held, mut bytes) = (Vec::<pb::LogsResponse>::new(), 0);
-    let mut broken: Option<Status> = None;
-    let deadline = Instant::now() + FIRST_LINES;
-    loop {
-        let next = tokio::select! {
-            next = gathered.recv() => next,
-            () = sleep_until(deadline), if follow => break,
-            () = out.closed() => return,
-        };
-        let Some(line) = next else { break };
-        let response = match line {
-            Ok(response) => response,
-            Err(status) => {
-                broken = Some(status);
-                break;
-            }
-        };
-        bytes += response.encoded_len();
-        held.push(response);
-        if held.len() >= SORTED_MAX || bytes >= SORTED_BYTES_MAX {
-            break;
-        }
-    }
-    held.sort_by_key(|response| match &response.item {
-        Some(Item::Line(line)) => line.unix_nanos,
-        _ => 0,
-    });
-    for response in held {
-        if out.send(Ok(response)).await.is_err() {
-            return;
-        }
-    }
-    let mut next = broken.map(Err);
-    loop {
-        let line = match next.take() {
-            Some(line) => Some(line),
-            None => tokio::select! {
-                next = gathered.recv() => next,
-                () = out.closed() => return,
-            },
-        };
-        let Some(line) = line else { return };
-        let is_last = line.is_err();
-        if out.send(line).await.is_err() || is_last {
-            return;
         }
     }
 }

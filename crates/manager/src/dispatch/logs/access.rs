@@ -7,27 +7,27 @@ use cluster_model::NodeId;
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 
-use super::{LineLabel, LogRequests, LogSender, OVERLAP_MS, interrupt};
+use super::{LineLabel, LogRequests, LogSources, OVERLAP_MS, interrupt};
 
 impl LogRequests {
     /// As [`LogRequests::collect`]. Any new session here ends a followed stream, and the reader asks again.
     pub(super) async fn collect_access(
         self: Arc<Self>,
         request: control::LogsRequest,
-        lines: LogSender,
+        lines: LogSources,
     ) {
         let mut opened = self.sessions.watch_opened();
         opened.mark_unchanged();
         self.ask_ingress_nodes(&request, &lines);
         if request.follow {
             tokio::select! {
-                _ = opened.changed() => interrupt(&lines, "a worker is here again".to_owned()).await,
+                _ = opened.changed() => interrupt(&lines.open(), "a worker is here again".to_owned()).await,
                 () = lines.closed() => {}
             }
         }
     }
 
-    fn ask_ingress_nodes(self: &Arc<Self>, request: &control::LogsRequest, lines: &LogSender) {
+    fn ask_ingress_nodes(self: &Arc<Self>, request: &control::LogsRequest, lines: &LogSources) {
         let state = self.raft.view().state;
         let read_ms =
             |it: &control::LogPosition| Some((it.task_id.parse().ok()?, it.unix_nanos / 1_000_000));

@@ -7,7 +7,7 @@ use cluster_model::{NodeId, Task, TaskId};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 
-use super::{LineRange, LogRequests, LogSender, source};
+use super::{LineRange, LogRequests, LogSources, source};
 
 impl LogRequests {
     /// Asks all that may have some, as far as their sessions are here. Each line names its keeper as its node.
@@ -15,7 +15,7 @@ impl LogRequests {
         self: &Arc<Self>,
         tasks: &[TaskId],
         request: &control::LogsRequest,
-        lines: &LogSender,
+        lines: &LogSources,
     ) {
         let state = self.raft.view().state;
         let mut by_keeper: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();

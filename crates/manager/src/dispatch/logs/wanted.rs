@@ -1,12 +1,12 @@
 //! Whose lines a reader wants, and which of them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-use cluster_model::{ServiceId, State, Task, TaskId};
+use cluster_model::{NodeId, ServiceId, State, Task, TaskId};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 
-use super::OVERLAP_MS;
+use super::{OVERLAP_MS, is_down};
 
 /// Which tasks a request is about; ids that are not in the state match nothing.
 #[derive(Clone, Debug)]
@@ -29,6 +29,18 @@ impl LogSubject {
             }
             LogSubject::Route => Vec::new(),
         }
+    }
+
+    /// The nodes that are up and may have wanted lines.
+    pub fn ready_nodes(&self, state: &State) -> BTreeSet<NodeId> {
+        let mut nodes: BTreeSet<NodeId> = match self {
+            LogSubject::Route => {
+                state.nodes().filter(|it| state.serves_routes(it)).map(|it| it.id).collect()
+            }
+            _ => self.tasks(state).iter().filter_map(|task| task.node).collect(),
+        };
+        nodes.retain(|node| !is_down(state, *node));
+        nodes
     }
 
     /// Nothing new will come of it.

@@ -4,21 +4,22 @@
 //! of a task is believed.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
 
-use cluster_daemon::lock;
+use cluster_daemon::merge_sorted;
 use cluster_model::{NodeId, NodeState, State, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::peer::v1::CollectLogsRequest;
 use futures::future::join_all;
+use futures::{StreamExt as _, stream};
 use prost::Message as _;
-use tokio::sync::mpsc;
 
 use super::open_peer;
 use crate::context::Context;
-use crate::dispatch::logs::{LogItem, LogSender, LogSubject, QUEUE, notice};
+use crate::dispatch::logs::{
+    LogItem, LogSender, LogSources, LogStream, LogSubject, notice, time_of,
+};
 
 /// Of so many nodes keepers are asked for one reader, those with the newest tasks first.
 const NODES_MAX: usize = 16;
@@ -45,43 +46,46 @@ pub async fn add(
     context: Context,
     wanted: LogSubject,
     request: pb::LogsRequest,
-    mut direct: mpsc::Receiver<LogItem>,
+    mut direct: LogStream,
     lines: LogSender,
 ) {
     let mut away = tasks_away(&context.raft.view().state, &wanted);
     let asked: HashSet<String> = away.iter().map(|it| it.task.to_string()).collect();
-    // A node that counts as down may answer all the same.
-    let heard = Mutex::new(HashSet::new());
-    let pass_on = async {
-        while let Some(item) = direct.recv().await {
-            if let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = &item
-                && (!request.follow || asked.contains(&line.task_id))
-            {
-                lock(&heard).insert(line.task_id.clone());
+    let follow = request.follow;
+    let work = async {
+        let mut all = if follow {
+            let kept = async move {
+                let kept = fetch(&context, &request, &away).await;
+                stream::iter(items(&away, kept, context.clock.date_ms()))
+            };
+            stream::select(direct, stream::once(kept).flatten()).boxed()
+        } else {
+            // The first item comes when every worker has answered or timed out.
+            let (first, mut kept) = tokio::join!(direct.next(), fetch(&context, &request, &away));
+            // Nodes that went down while their answer was awaited.
+            let mut late = tasks_away(&context.raft.view().state, &wanted);
+            late.retain(|it| !asked.contains(&it.task.to_string()));
+            kept.extend(fetch(&context, &request, &late).await);
+            away.extend(late);
+            let kept = stream::iter(items(&away, kept, context.clock.date_ms()));
+            let sources = [stream::iter(first).chain(direct).boxed(), kept.boxed()];
+            merge_sorted(stream::iter(sources).boxed(), time_of, None)
+        };
+        // A node that counts as down may answer all the same. Its lines then precede their copies, which are dropped.
+        let mut heard = HashSet::new();
+        while let Some(item) = all.next().await {
+            if let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = &item {
+                match (line.kept_until_unix_nanos > 0, heard.contains(&line.task_id)) {
+                    (true, true) => continue,
+                    (false, false) if !follow || asked.contains(&line.task_id) => {
+                        heard.insert(line.task_id.clone());
+                    }
+                    _ => {}
+                }
             }
             // The reader may have gone.
             let _ = lines.send(item).await;
         }
-    };
-    let give = async |away: &[Away], mut kept: Kept| {
-        kept.retain(|task, _| !lock(&heard).contains(task));
-        for item in items(away, kept, context.clock.date_ms()) {
-            let _ = lines.send(item).await;
-        }
-    };
-    let work = async {
-        if request.follow {
-            let add = async { give(&away, fetch(&context, &request, &away).await).await };
-            tokio::join!(pass_on, add);
-            return;
-        }
-        let ((), mut kept) = tokio::join!(pass_on, fetch(&context, &request, &away));
-        // Nodes that went down while their answer was awaited.
-        let mut late = tasks_away(&context.raft.view().state, &wanted);
-        late.retain(|it| !asked.contains(&it.task.to_string()));
-        kept.extend(fetch(&context, &request, &late).await);
-        away.extend(late);
-        give(&away, kept).await;
     };
     tokio::select! {
         () = work => {}
@@ -115,7 +119,8 @@ async fn fetch(context: &Context, request: &pb::LogsRequest, away: &[Away]) -> K
     if nodes.iter().all(|node| logs.keepers.candidates(*node).is_empty()) {
         return Kept::new();
     }
-    let (lines, mut answers) = mpsc::channel(QUEUE);
+    // A silent keeper must not delay the others, so their lines are merged as if they were followed.
+    let (lines, mut answers) = LogSources::new(true);
     logs.collect_kept(&tasks, request, &lines);
     let request = CollectLogsRequest {
         newer_request: Some(request.clone()),
@@ -124,9 +129,10 @@ async fn fetch(context: &Context, request: &pb::LogsRequest, away: &[Away]) -> K
     };
     let state = context.raft.view().state;
     let others = context.peers.others(&state).map(|manager| {
-        let (address, request, lines) = (manager.address.clone(), &request, lines.clone());
+        let (address, request, lines) = (manager.address.clone(), &request, lines.open());
         async move {
-            let Ok(mut stream) = open_peer(context, &address, request).await else { return };
+            let Ok(response) = open_peer(context, &address, request).await else { return };
+            let mut stream = response.into_inner();
             while let Ok(Some(response)) = stream.message().await
                 && lines.send(Ok(response)).await.is_ok()
             {}
@@ -137,7 +143,7 @@ async fn fetch(context: &Context, request: &pb::LogsRequest, away: &[Away]) -> K
     let mut by_keeper: BTreeMap<(String, String), Vec<pb::LogLine>> = BTreeMap::new();
     let gather = async {
         let mut bytes = 0;
-        while let Some(answer) = answers.recv().await {
+        while let Some(answer) = answers.next().await {
             let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = answer else { continue };
             let key = (line.task_id.clone(), line.node_name.clone());
             // No keeper's answer is begun beyond the bound, and none is larger than a task's last lines.
