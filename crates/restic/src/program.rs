@@ -128,6 +128,9 @@ impl Repository {
             Some(folder) => command.arg("--cache-dir").arg(folder.join("cache")),
             None => command.arg("--no-cache"),
         };
+        if let Some(limit) = self.limit_kib.filter(|_| self.steps_back) {
+            command.args([format!("--limit-upload={limit}"), format!("--limit-download={limit}")]);
+        }
         if let Some(shown) = call.folder {
             let at = folder.join(crate::FOLDER);
             make(&at)?;

@@ -25,6 +25,7 @@ pub struct Repository {
     pub(crate) version_hint: OnceCell<Option<String>>,
     pub(crate) folder: Option<PathBuf>,
     pub(crate) steps_back: bool,
+    pub(crate) limit_kib: Option<u32>,
     pub(crate) patience: Duration,
 }
 
@@ -49,6 +50,7 @@ impl Repository {
             version_hint: OnceCell::new(),
             folder: None,
             steps_back: false,
+            limit_kib: None,
             patience: PATIENCE,
         }
     }
@@ -61,6 +63,11 @@ impl Repository {
     /// With low priority.
     pub fn stepping_back(self) -> Self {
         Self { steps_back: true, ..self }
+    }
+
+    /// Limits uploads and downloads with low priority to this many KiB per second each. A service waits for the others.
+    pub fn with_bandwidth_limit(self, limit_kib: Option<u32>) -> Self {
+        Self { limit_kib, ..self }
     }
 
     /// Instead of the `restic` in `PATH`.

@@ -246,6 +246,9 @@ pub(crate) struct RunArgs {
     /// image's HEALTHCHECK applies only to services without probes.
     #[arg(long, env = "CLUSTER_WORKER_LEGACY_DEFAULTS")]
     legacy_defaults: bool,
+    /// Limit each backup of a running task, and each check of a repository, to this many KiB per second.
+    #[arg(long, value_name = "KIB", value_parser = clap::value_parser!(u32).range(128..), env = "CLUSTER_WORKER_BACKUP_BANDWIDTH")]
+    backup_bandwidth: Option<u32>,
     /// Leave the machine's own metrics (node_*) out of /metrics, where node-exporter gives them.
     #[arg(long, env = "CLUSTER_WORKER_NO_NODE_METRICS")]
     no_node_metrics: bool,

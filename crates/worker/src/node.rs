@@ -42,6 +42,8 @@ pub struct Node {
     pub allowed_binds: Vec<PathBuf>,
     /// Whether tasks start with the defaults of 0.2.0 where later releases have others.
     pub legacy_defaults: bool,
+    /// The limit for backups and checks with low priority, in KiB per second.
+    pub backup_bandwidth_kib: Option<u32>,
     pub parts: Parts,
     pub health: Health,
     pub announced: Announced,

@@ -48,6 +48,8 @@ pub struct Setup {
     pub allowed_binds: Vec<PathBuf>,
     /// Whether tasks start with the defaults of 0.2.0 where later releases have others.
     pub legacy_defaults: bool,
+    /// The limit for backups and checks with low priority, in KiB per second.
+    pub backup_bandwidth_kib: Option<u32>,
     pub parts: Parts,
     /// None: this machine serves no routes.
     pub ingress: Option<ingress::Site>,
@@ -88,6 +90,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
         description,
         allowed_binds,
         legacy_defaults,
+        backup_bandwidth_kib,
         parts,
         ingress,
         node_metrics,
@@ -100,6 +103,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
         data: data.clone(),
         allowed_binds,
         legacy_defaults,
+        backup_bandwidth_kib,
         parts,
         health: Health::default(),
         announced: Announced {

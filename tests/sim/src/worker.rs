@@ -184,6 +184,7 @@ impl Program {
             join: self.managers,
             allowed_binds: Vec::new(),
             legacy_defaults: false,
+            backup_bandwidth_kib: None,
             parts: self.parts,
         };
         let worker = worker::start(setup, &scope).await?;

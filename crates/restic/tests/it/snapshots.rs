@@ -123,3 +123,18 @@ async fn passwords_are_added_once_and_can_be_removed() {
     second.snapshots().await.unwrap();
     assert!(matches!(first.snapshots().await, Err(Error::WrongPassword { .. })));
 }
+
+#[tokio::test]
+async fn bandwidth_limit_applies_only_with_low_priority() {
+    let folder = tempfile::tempdir().unwrap();
+    let (program, log) = (folder.path().join("restic"), folder.path().join("restic.log"));
+    fs::write(&program, "#!/bin/sh\necho \"$@\" >>\"$0.log\"\nexec restic \"$@\"\n").unwrap();
+    fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+    let repository =
+        made(folder.path()).await.with_program(program).with_bandwidth_limit(Some(512));
+    let is_limited = || fs::read_to_string(&log).unwrap().contains("--limit-upload=512");
+    repository.snapshots().await.unwrap();
+    assert!(!is_limited());
+    repository.stepping_back().snapshots().await.unwrap();
+    assert!(is_limited());
+}

@@ -244,6 +244,7 @@ async fn begin(
     let setup = Setup {
         allowed_binds: allowed_binds.collect::<Result<_, _>>()?,
         legacy_defaults: args.legacy_defaults,
+        backup_bandwidth_kib: args.backup_bandwidth,
         join: args.join.clone(),
         data,
         tls,
@@ -254,8 +255,7 @@ async fn begin(
         node_metrics: !args.no_node_metrics,
     };
     let (name, carrier) = (setup.member.name.clone(), Arc::new(Rsync::new(&setup.tls)));
-    let dialer = Arc::new(MeshDialer::new(&setup.tls));
-    let tls = setup.tls.clone();
+    let (dialer, tls) = (Arc::new(MeshDialer::new(&setup.tls)), setup.tls.clone());
     let worker = worker::start(setup, scope).await?;
     let Worker { node, volumes, session, kept_images, .. } = &worker;
     scope.spawn("last lines", OnError::Log, worker.logs.clone().run(node.clone(), dialer.clone()));

@@ -261,7 +261,8 @@ fn repository<'a>(
             ));
         }
     }
-    let repository = Repository::new(target, &given.password);
+    let repository =
+        Repository::new(target, &given.password).with_bandwidth_limit(node.backup_bandwidth_kib);
     Ok((repository.working_in(node.data.backups()), &given.host))
 }
 

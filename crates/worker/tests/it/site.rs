@@ -80,6 +80,7 @@ pub async fn launch(
         ),
         allowed_binds: Vec::new(),
         legacy_defaults: false,
+        backup_bandwidth_kib: None,
         parts,
     };
     let worker = worker::start(setup, &scope).await.unwrap();

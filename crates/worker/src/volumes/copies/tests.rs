@@ -116,6 +116,7 @@ impl Worker {
             data,
             allowed_binds: Vec::new(),
             legacy_defaults: false,
+            backup_bandwidth_kib: None,
             parts: Parts { file_systems, ..simulated::parts(runtime, Arc::default()) },
             health: Default::default(),
             announced: Announced {

@@ -66,6 +66,7 @@ impl Bench {
             data: DataDir::new(self.folder.path()),
             allowed_binds: Vec::new(),
             legacy_defaults: false,
+            backup_bandwidth_kib: None,
             parts: Parts { file_systems, ..simulated::parts(runtime, Arc::default()) },
             health: Default::default(),
             announced: Announced {
