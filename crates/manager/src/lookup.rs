@@ -1,5 +1,6 @@
 //! Finding objects by what users type: a full id, an exact name, or a unique id prefix.
 
+use cluster_model::queue::QueuedChange;
 use cluster_model::{Cluster, Manager, Node, NodeId, Service, State, Task};
 use cluster_wire::{Code, Failure};
 
@@ -17,8 +18,29 @@ pub fn service<'a>(state: &'a State, text: &str) -> Result<&'a Service, Failure>
     if let Some(found) = service_in_full(state, text) {
         return Ok(found);
     }
+    if let Some(queued) = state.queued(text) {
+        return Err(not_created(state, queued));
+    }
     let live = |service: &&Service| !service.removed;
     by_prefix("service", text, state.services().filter(live), |service| service.id.to_string())
+}
+
+/// The error for a service that exists only as a queued change.
+fn not_created(state: &State, queued: &QueuedChange) -> Failure {
+    let pending = cluster_planner::queue::pending(state, queued);
+    let pending: Vec<&str> = pending.map(|dependency| dependency.service.as_str()).collect();
+    let name = queued.name();
+    let message = match &queued.failure {
+        Some(why) => {
+            format!("service `{name}` does not exist, and its queued change was given up: {why}")
+        }
+        None if pending.is_empty() => format!("service `{name}` is queued and not created yet"),
+        None => format!(
+            "service `{name}` is queued and not created yet: it waits for {}",
+            pending.join(", ")
+        ),
+    };
+    Failure::new(Code::NotFound, message)
 }
 
 /// A host that some route names, as it is stored.

@@ -276,3 +276,24 @@ async fn a_service_is_replaced_at_once_or_not_at_all() {
     assert_eq!(found.id, new.id);
     assert_eq!(found.spec.unwrap().mode(), types::service_spec::Mode::Global);
 }
+
+#[tokio::test]
+async fn a_queued_service_is_explained_and_can_be_removed() {
+    let cluster = Cluster::new().await;
+    let mut control = cluster.control(0);
+    cluster.service("db", 1, 0).await;
+    let condition = pb::dependency::Condition::Healthy.into();
+    let after = vec![pb::Dependency { service: "db".into(), condition, ..Default::default() }];
+    let request =
+        pb::CreateServiceRequest { spec: Some(spec("app", 1, 0)), after, ..Default::default() };
+    let id = control.create_service(request).await.unwrap().into_inner().id;
+
+    let tasks = pb::ListTasksRequest { service: "app".into(), ..Default::default() };
+    let (code, message) = refusal(control.list_tasks(tasks).await);
+    assert!(code == Code::NotFound && message.contains("it waits for db"), "{message}");
+    let remove = |version| pb::RemoveServiceRequest { service: "app".into(), version };
+    assert!(control.remove_service(remove(Some(1))).await.is_err());
+    assert_eq!(control.remove_service(remove(None)).await.unwrap().into_inner().id, id);
+    let queue = control.list_queued_changes(pb::ListQueuedChangesRequest::default()).await;
+    assert_eq!(queue.unwrap().into_inner().changes, []);
+}

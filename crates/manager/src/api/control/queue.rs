@@ -1,6 +1,7 @@
 //! Changes of services that wait for other services. They are queued by `service`, and made by the planner.
 
-use cluster_model::{Command, Reply};
+use cluster_model::command::ServiceChange;
+use cluster_model::{Command, Reply, ServiceId};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::queue::pending;
 use cluster_wire::Failure;
@@ -36,4 +37,21 @@ pub async fn withdraw_queued_changes(
     };
     tracing::info!(count = withdrawn, "queued changes withdrawn");
     Ok(pb::WithdrawQueuedChangesResponse { withdrawn })
+}
+
+/// Withdraws the queued creation of a service, and returns the id that the service would have had. If it returns `None`,
+/// this manager's state is current, and has the service if it was created meanwhile.
+pub async fn withdraw_creation(
+    context: &Context,
+    name: &str,
+    version: Option<u64>,
+) -> Result<Option<ServiceId>, Failure> {
+    let state = context.read(false).await?.state;
+    let queued = state.queued(name).filter(|it| matches!(it.change, ServiceChange::Create { .. }));
+    let Some(queued) = queued.filter(|_| state.service_named(name).is_none()) else {
+        return Ok(None);
+    };
+    let changes = vec![(name.to_owned(), version.unwrap_or(queued.version))];
+    let (_, reply) = context.propose(Command::WithdrawChanges { changes }).await?;
+    Ok(matches!(reply, Reply::Counted { taken: 1.., .. }).then(|| queued.change.id()))
 }

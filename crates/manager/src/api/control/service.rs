@@ -19,7 +19,7 @@ use cluster_wire::{Code, Failure, object, spec};
 use self::needs::Needs;
 pub(super) use self::needs::refuse_lost_volumes;
 use super::page::{page, page_limit};
-use super::{images, secrets};
+use super::{images, queue, secrets};
 use crate::context::Context;
 use crate::ids::mint;
 use crate::lookup;
@@ -171,8 +171,10 @@ async fn find_and_remove(
     let name = &request.service;
     let id_in_full = |state: &State| lookup::service_in_full(state, name).map(|service| service.id);
     let Some(known) = context.raft.look(|view| id_in_full(&view.state)) else {
-        let view = context.read(false).await?;
-        let id = lookup::service(&view.state, name)?.id;
+        if let Some(id) = queue::withdraw_creation(context, name, request.version).await? {
+            return Ok(id);
+        }
+        let id = lookup::service(&context.raft.view().state, name)?.id;
         return propose_removal(context, id, request.version).await;
     };
     match propose_removal(context, known, request.version).await {
