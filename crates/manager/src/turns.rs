@@ -1,14 +1,19 @@
 //! Long computations for users come in turns, so that hundreds of them at once cannot take the
 //! processor from the planner, which shares their threads.
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 use cluster_wire::{Code, Failure};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
 /// How long a computation waits for its turn.
 const TURN_MAX: Duration = Duration::from_secs(5);
+/// The number of lists that are computed concurrently.
+const LISTS_MAX: usize = 2;
 
 /// What limits the expensive requests of one manager.
 pub struct Computations {
@@ -21,6 +26,7 @@ pub struct Computations {
     pub scrapes: Turns,
     /// Snapshots and hashes: each encodes the whole state.
     pub encodings: Arc<Semaphore>,
+    lists: Semaphore,
     /// The last hash of the state, after its index.
     pub state_hash: Mutex<Option<(u64, String)>>,
 }
@@ -33,9 +39,44 @@ impl Default for Computations {
             sums: Turns::of("sums"),
             scrapes: Turns::of("metrics"),
             encodings: Arc::new(Semaphore::new(1)),
+            lists: Semaphore::new(LISTS_MAX),
             state_hash: Mutex::default(),
         }
     }
+}
+
+impl Computations {
+    /// Runs the handler of an RPC. While one that visits all objects computes, another thread serves the connections,
+    /// so that pings and other requests are answered. A handler that waits, as for a worker, holds no turn.
+    pub async fn handle<T>(
+        &self,
+        rpc: &str,
+        mut handler: Pin<&mut (dyn Future<Output = T> + Send + '_)>,
+    ) -> T {
+        let is_list = rpc.starts_with("list_") || rpc == "get_cluster";
+        if !is_list || Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+            return handler.await;
+        }
+        loop {
+            let turn = self.lists.acquire().await;
+            let poll = std::future::poll_fn(|task| {
+                let mut result = Poll::Pending;
+                block_in_place(&mut || result = handler.as_mut().poll(task));
+                Poll::Ready(result)
+            });
+            if let Poll::Ready(response) = poll.await {
+                return response;
+            }
+            drop(turn);
+            // The handler has registered this task's waker.
+            futures::pending!();
+        }
+    }
+}
+
+/// This is not generic, so that it is not compiled once for each RPC.
+fn block_in_place(work: &mut dyn FnMut()) {
+    tokio::task::block_in_place(work);
 }
 
 pub struct Turns {
@@ -78,6 +119,19 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_requests_are_served_while_a_list_is_computed() {
+        let list = async {
+            tokio::task::yield_now().await;
+            let (sender, receiver) = std::sync::mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            receiver.recv_timeout(Duration::from_secs(30))
+        };
+        let call =
+            async { Computations::default().handle("list_files", std::pin::pin!(list)).await };
+        assert_eq!(tokio::spawn(call).await.unwrap(), Ok(()));
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn one_is_computed_at_a_time_and_its_turn_outlasts_who_asked() {

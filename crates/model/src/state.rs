@@ -11,6 +11,7 @@ mod newer;
 mod pages;
 mod queue;
 mod read;
+mod references;
 mod roles;
 mod secrets;
 mod tasks;
@@ -38,6 +39,7 @@ pub use newer::{FIRST_FORMAT, FORMAT};
 pub(crate) use pages::Difference;
 use pages::Pages;
 pub(crate) use read::table;
+use references::References;
 use tasks::{InSlot, OfNode, OnNode};
 
 /// Everything the managers agree on.
@@ -69,6 +71,7 @@ pub struct State {
     by_load: Pages<(u32, NodeId)>,
     /// What volumes with a size take on each node, those on their way there included. Wide enough for any sum.
     volume_bytes: OrdMap<NodeId, u128>,
+    references: Arc<References>,
 }
 
 /// What is stored; the rest of the state follows from it.
@@ -144,6 +147,7 @@ impl From<Tables> for State {
             state.index_node(node);
         }
         state.index_volumes();
+        state.index_files();
         state.derive_roles();
         state
     }
@@ -305,6 +309,7 @@ impl State {
     }
 
     fn index_service(&mut self, service: &Service) {
+        self.index_references(service, true);
         self.children.extend(service.parent.map(|parent| (parent, service.id)));
         if service.removed {
             return;
@@ -327,7 +332,8 @@ impl State {
     }
 
     fn unindex_service(&mut self, id: ServiceId) {
-        let Some(old) = self.tables.services.get(&id) else { return };
+        let Some(old) = self.tables.services.get(&id).cloned() else { return };
+        self.index_references(&old, false);
         if let Some(parent) = old.parent {
             self.children.remove(&(parent, id));
         }

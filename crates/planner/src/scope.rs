@@ -22,11 +22,8 @@ pub fn concerned(last: &State, now: &State, changes: &Changes) -> BTreeSet<Servi
 
 /// Services that have one of the volumes.
 pub(crate) fn having(state: &State, wanted: &BTreeSet<&str>) -> BTreeSet<ServiceId> {
-    if wanted.is_empty() {
-        return BTreeSet::new();
-    }
-    let has = |service: &&Service| volumes(service).any(|volume| wanted.contains(volume));
-    state.services().filter(has).map(|service| service.id).collect()
+    let services = wanted.iter().flat_map(|volume| state.services_with_volume(volume));
+    services.map(|service| service.id).collect()
 }
 
 /// Those of older revisions too: tasks may still have them.

@@ -65,7 +65,8 @@ macro_rules! control {
                 request: Request<pb::$request>,
             ) -> Result<Response<pb::$response>, Status> {
                 let context = self.context_of(&request)?;
-                Ok(Response::new($module::$rpc(&context, request.into_inner()).await?))
+                let handler = std::pin::pin!($module::$rpc(&context, request.into_inner()));
+                Ok(Response::new(context.computations.handle(stringify!($rpc), handler).await?))
             })*
 
             $($others)*

@@ -1,6 +1,6 @@
 //! Routes, certificates and rules, as the workers that serve them receive them with their endpoints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::ingress::certificates::Certificate;
 use cluster_model::ingress::{Route, Tls};
@@ -24,7 +24,10 @@ pub fn delta(old: &State, new: &State, changes: &Changes) -> Vec<pb::Ingress> {
 /// Of services, only those with these ids are compared.
 fn difference(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<pb::Ingress> {
     let mut parts = Parts::default();
+    let mut hosts = Vec::new();
     for id in ids {
+        let services = [old, new].into_iter().filter_map(|state| state.service(id));
+        hosts.extend(services.flat_map(Service::routes).map(|route| route.host.as_str()));
         match (routed(old, id), routed(new, id)) {
             (Some(_), None) => parts.add(id.to_string(), |part| &mut part.services_gone),
             (before, Some(after)) if before.as_ref() != Some(&after) => {
@@ -37,7 +40,13 @@ fn difference(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) ->
     if parts.done.is_empty() && new.has_ingress_of(old) {
         return Vec::new();
     }
-    let (before, after) = (certificates(old), certificates(new));
+    let (before, after) = match new.certificates_changed_since(old) {
+        Some(changed) => {
+            hosts.extend(changed);
+            (certificates_of(old, &hosts), certificates_of(new, &hosts))
+        }
+        None => (certificates(old), certificates(new)),
+    };
     for host in before.keys().filter(|host| !after.contains_key(*host)) {
         parts.add((*host).to_owned(), |part| &mut part.certificates_gone);
     }
@@ -79,6 +88,27 @@ pub fn certificates(state: &State) -> BTreeMap<&str, &Certificate> {
     https.filter_map(|(route, _)| state.certificates().serving(&route.host)).collect()
 }
 
+/// The entries of [`certificates`] that would serve these hosts.
+fn certificates_of<'a>(state: &'a State, hosts: &[&str]) -> BTreeMap<&'a str, &'a Certificate> {
+    let serving = |host: &str| state.certificates().serving(host);
+    let is_https = |host: &str| state.routes_of_host(host).any(|(route, _)| route.is_https());
+    let (mut needed, mut wildcards) = (BTreeMap::new(), BTreeSet::new());
+    for host in BTreeSet::from_iter(hosts) {
+        match serving(host) {
+            Some(entry) if is_https(host) => needed.extend([entry]),
+            Some((name, _)) if name.starts_with("*.") => wildcards.extend([name]),
+            _ => {}
+        }
+    }
+    // Routes of other hosts may need the same wildcard.
+    for wildcard in wildcards {
+        let https = state.routes().filter(|(route, _)| route.is_https());
+        let mut served = https.filter_map(|(route, _)| serving(&route.host));
+        needed.extend(served.find(|(name, _)| *name == wildcard));
+    }
+    needed
+}
+
 fn rules(state: &State) -> pb::IngressRules {
     let settings = state.ingress_settings();
     let challenges = state.certificates().challenges();
@@ -110,5 +140,63 @@ impl Parts {
         self.bytes += bytes;
         let last = self.done.len() - 1;
         &mut self.done[last]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_model::cluster::Secret;
+    use cluster_model::command::ServiceChange;
+    use cluster_model::ingress::Routing;
+    use cluster_model::ingress::certificates::{CertificateChange, Source};
+    use cluster_model::{Command, apply, testing};
+
+    use super::*;
+
+    #[test]
+    fn wildcard_certificate_is_sent_with_its_first_route_and_withdrawn_with_its_last() {
+        let certificate = Some(Certificate {
+            chain_pem: "chain".into(),
+            key_pem: Secret::new("key".to_owned()),
+            source: Source::Uploaded,
+            issuer: "issuer".into(),
+            not_before_ms: 1,
+            not_after_ms: 2,
+            ca_generation: 0,
+        });
+        let upload = CertificateChange::Upload { host: "*.shop.test".into(), certificate };
+        let create = |id, name: &str| Command::WriteRoutedService {
+            service: ServiceChange::Create {
+                id: ServiceId(id),
+                spec: testing::service(name, 0).into(),
+            },
+            routing: Routing {
+                routes: vec![Route::new(&format!("{name}.shop.test"))],
+                scaling: None,
+            },
+            volumes: Vec::new(),
+            contents: Vec::new(),
+            after: Vec::new(),
+            at_ms: 1,
+        };
+        let remove = |id| Command::RemoveService { id: ServiceId(id), at_ms: 2, version: None };
+        let steps = [
+            (Command::ChangeCertificates(upload), (0, 0)),
+            (create(1, "a"), (1, 0)),
+            (create(2, "b"), (0, 0)),
+            (remove(1), (0, 0)),
+            (remove(2), (0, 1)),
+        ];
+        let mut state = State::default();
+        for (index, (command, expected)) in (1..).zip(steps) {
+            let old = state.clone();
+            apply(&mut state, index, &command).reply.unwrap();
+            let sent = delta(&old, &state, &state.changes(&old)).pop().unwrap_or_default();
+            assert_eq!(
+                (sent.certificates.len(), sent.certificates_gone.len()),
+                expected,
+                "{index}"
+            );
+        }
     }
 }

@@ -7,7 +7,7 @@ use cluster_pb::dispatcher::v1::worker_message::Item;
 use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 
-use crate::harness::{Cluster, refusal, spec};
+use crate::harness::{Cluster, eventually, refusal, spec};
 use crate::volumes::with_volume;
 
 fn protected(protection: Option<types::VolumeProtection>) -> Option<types::VolumeSpec> {
@@ -265,4 +265,45 @@ async fn volumes_that_need_btrfs_are_refused_where_no_worker_has_it() {
         control::UpdateVolumeRequest { name: "data".into(), spec: protected(copies(2, None)) };
     let refused = refusal(control.update_volume(update).await);
     assert_refused(refused, Code::NotNow, "on worker-1, which cannot use btrfs");
+}
+
+#[tokio::test]
+async fn node_removal_names_data_with_a_second_copy_separately() {
+    let cluster = Cluster::new().await;
+    let mut control = cluster.control(0);
+    let (one, two) = (cluster.worker("worker-1").await, cluster.worker("worker-2").await);
+    let mut home = one.ready(&cluster.managers[0]).await;
+    control.create_volume(creation(copies(2, None))).await.unwrap();
+    // The task's other volume has no second copy, which prevents a takeover.
+    let mut wanted = with_volume();
+    let mounts = &mut wanted.task.as_mut().unwrap().container.as_mut().unwrap().mounts;
+    mounts.push(types::Mount {
+        source: "logs".into(),
+        target: "/logs".into(),
+        ..mounts[0].clone()
+    });
+    let request = control::CreateServiceRequest { spec: Some(wanted), ..Default::default() };
+    control.create_service(request).await.unwrap();
+    home.run(1).await;
+    let _second = two.ready(&cluster.managers[0]).await;
+    home.until("the order to ship", |known| !known.volume_work.ship.is_empty()).await;
+    let (ticket, current) =
+        (home.heard.volume_work.ship[0].ticket, dispatcher::shipped_part::State::Current);
+    let shipped =
+        vec![dispatcher::ShippedPart { ticket, state: current.into(), ..Default::default() }];
+    home.send(Item::VolumeReport(dispatcher::VolumeReport { shipped, ..Default::default() })).await;
+    home.until("the current copy", |known| {
+        known.volume_work.ship.iter().flat_map(|it| &it.known).any(|it| it.state() == current)
+    })
+    .await;
+    drop(home);
+    let message = eventually("the node to be down", async || {
+        let request = control::RemoveNodeRequest { node: "worker-1".into(), force: false };
+        let (code, message) = refusal(control.remove_node(request).await);
+        (code == Code::HasData).then_some(message)
+    })
+    .await;
+    let expected =
+        "has the only copy of logs/1; it is the home of data/1 (current second copy on worker-2";
+    assert!(message.contains(expected), "{message}");
 }

@@ -1,5 +1,6 @@
 //! Secrets and configs: their versions, and the services that follow them.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -140,7 +141,11 @@ impl Step<'_> {
         let will_use_it = |queued: &&QueuedChange| {
             queued.is_waiting() && used(queued.change.spec()).iter().any(|using| using.file == id)
         };
-        let users = self.state.services().filter(uses_it).map(|service| service.spec.name.as_str());
+        let users = self
+            .state
+            .services_with_file(id)
+            .filter(uses_it)
+            .map(|service| service.spec.name.as_str());
         let coming = self.state.queue().filter(will_use_it).map(QueuedChange::name);
         let mut users: Vec<&str> = users.chain(coming).take(USERS_NAMED).collect();
         users.dedup();
@@ -254,12 +259,10 @@ impl Step<'_> {
             let problem = format!("a {} has 1 byte to {} KiB", kind.name(), max >> 10);
             return Err(invalid("content", problem));
         }
-        let used = self.used_versions();
-        let kept = self.state.files().flat_map(|(_, _, file)| {
-            let kept = file.contents.iter().filter(|(number, _)| is_kept(file, **number, &used));
-            kept.map(|(_, content)| content.expose().len())
+        let unused = self.unused_versions().into_iter().filter_map(|(kind, name, version)| {
+            Some(self.state.file(kind, &name)?.contents.get(&version)?.expose().len())
         });
-        let total: usize = kept.sum();
+        let total = self.state.file_bytes() - unused.sum::<usize>();
         if total + length > TOTAL_BYTES_MAX {
             let max = TOTAL_BYTES_MAX >> 20;
             let why = format!("secrets and configs fill their {max} MiB; remove some first");
@@ -268,37 +271,24 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Those that revisions of services and waiting changes name.
-    fn used_versions(&self) -> BTreeSet<(u64, u32)> {
-        let revisions = self.state.services().flat_map(|service| service.revisions.values());
-        let kept = revisions.flat_map(|revision| &revision.task.container.options.files);
-        let waiting = self.state.queue().filter(|queued| queued.is_waiting());
-        kept.chain(waiting.flat_map(|queued| used(queued.change.spec())))
-            .map(FileUse::key)
-            .collect()
+    /// The old versions that neither a revision of a service nor a waiting change uses.
+    fn unused_versions(&self) -> Vec<(FileKind, String, u32)> {
+        let queued = LazyCell::new(|| {
+            let waiting = self.state.queue().filter(|queued| queued.is_waiting());
+            let files = waiting.flat_map(|queued| used(queued.change.spec()));
+            files.map(FileUse::key).collect::<BTreeSet<_>>()
+        });
+        let unused = self.state.unreferenced_versions().filter(|(key, ..)| !queued.contains(key));
+        unused.map(|((_, version), name, kind)| (*kind, name.clone(), *version)).collect()
     }
 
     fn forget_unused_versions(&mut self) {
-        let used = self.used_versions();
-        let changed: Vec<_> = self
-            .state
-            .files()
-            .filter(|(_, _, file)| {
-                file.contents.keys().any(|number| !is_kept(file, *number, &used))
-            })
-            .map(|(kind, name, file)| (kind, name.to_owned(), file.clone()))
-            .collect();
-        for (kind, name, mut file) in changed {
-            let contents = file.contents.clone().into_iter();
-            file.contents = contents.filter(|(number, _)| is_kept(&file, *number, &used)).collect();
+        for (kind, name, version) in self.unused_versions() {
+            let Some(mut file) = self.state.file(kind, &name).cloned() else { continue };
+            file.contents.remove(&version);
             self.state.put_file(kind, &name, file);
         }
     }
-}
-
-/// The newest version of each file is kept, and what revisions name.
-fn is_kept(file: &StoredFile, number: u32, used: &BTreeSet<(u64, u32)>) -> bool {
-    number == file.newest() || used.contains(&(file.id, number))
 }
 
 fn invalid(field: &str, problem: String) -> Refusal {

@@ -140,10 +140,7 @@ impl Step<'_> {
             let spec = service.task_spec(revision);
             spec.is_some_and(|spec| spec.volumes().any(|used| used == name))
         };
-        let users = self
-            .state
-            .services()
-            .filter(|service| service.revisions.keys().any(|revision| had_it(service, *revision)));
+        let users = self.state.services_with_volume(name);
         let past = users.flat_map(|service| {
             let tasks = self.state.tasks_of_service(service.id);
             tasks.filter(|task| !task.is_wanted() && had_it(service, task.revision))
@@ -175,7 +172,7 @@ impl Step<'_> {
             !service.removed && before.is_some_and(|spec| spec.volumes().any(|used| used == name))
         };
         if !self.state.is_away(kept) {
-            let services = self.state.services().filter(goes_back).take(NAMED);
+            let services = self.state.services_with_volume(name).filter(goes_back).take(NAMED);
             names.extend(services.map(|service| service.spec.name.clone()));
         }
         names.dedup();
@@ -313,7 +310,7 @@ fn refuse_if_used(name: &str, users: Vec<String>) -> Result<(), Refusal> {
 impl State {
     /// Services that are not removed, also those that an update that fails would bring back.
     pub fn users_of_volume<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Service> {
-        self.services().filter(move |service| {
+        self.services_with_volume(name).filter(move |service| {
             let rollout = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over());
             let used = [Some(service.revision), rollout.map(|rollout| rollout.from)];
             let mut specs = used.into_iter().flatten().filter_map(|one| service.task_spec(one));

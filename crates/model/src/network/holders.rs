@@ -92,6 +92,11 @@ impl Network {
         self.blocks_of(Holder::Node(node)).map(Range::size).sum()
     }
 
+    /// The services that have an address in this network, in the order of their ids.
+    pub fn services(&self) -> impl Iterator<Item = ServiceId> {
+        self.services.keys().copied()
+    }
+
     pub fn service_address(&self, service: ServiceId) -> Option<Ipv4Addr> {
         self.services.get(&service).copied().map(Ipv4Addr::from)
     }

@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::sync::{Arc, LazyLock};
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use super::data::DataTables;
@@ -102,6 +103,17 @@ impl State {
 
     pub fn certificates(&self) -> &Certificates {
         &self.ingress_or_none().certificates
+    }
+
+    /// The hosts whose certificates may differ from an earlier view. `None` means any host, because an upload changed,
+    /// which may be for a wildcard.
+    pub fn certificates_changed_since<'a>(&'a self, old: &'a State) -> Option<Vec<&'a str>> {
+        let (old, new) = (old.certificates(), self.certificates());
+        let hosts = old.issuances.diff(&new.issuances).map(|item| match item {
+            DiffItem::Add(host, _) | DiffItem::Remove(host, _) => host.as_str(),
+            DiffItem::Update { new: (host, _), .. } => host.as_str(),
+        });
+        (old.uploaded == new.uploaded).then(|| hosts.collect())
     }
 
     /// Texts for visitors, by host.

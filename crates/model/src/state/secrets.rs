@@ -17,10 +17,20 @@ impl State {
     }
 
     pub(crate) fn put_file(&mut self, kind: FileKind, name: &str, file: StoredFile) {
+        self.remove_file(kind, name);
+        self.index_file(kind, name, &file, true);
         self.edit_third(|third| third.files.insert((kind, name.to_owned()), Arc::new(file)));
     }
 
     pub(crate) fn remove_file(&mut self, kind: FileKind, name: &str) {
-        self.edit_third(|third| third.files.remove(&(kind, name.to_owned())));
+        if let Some(old) = self.edit_third(|third| third.files.remove(&(kind, name.to_owned()))) {
+            self.index_file(kind, name, &old, false);
+        }
+    }
+
+    pub(super) fn index_files(&mut self) {
+        for (kind, name, file) in self.clone().files() {
+            self.index_file(kind, name, file, true);
+        }
     }
 }

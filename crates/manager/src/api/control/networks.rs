@@ -113,8 +113,7 @@ fn find<'a>(state: &'a State, wanted: &str) -> Result<&'a Network, Failure> {
 }
 
 fn shown(state: &State, network: &Network) -> pb::Network {
-    let is_in = |service: &&cluster_model::Service| network.service_address(service.id).is_some();
-    let services = state.services().filter(is_in).map(|service| service.spec.name.clone());
+    let services = network.services().filter_map(|id| Some(state.service(id)?.spec.name.clone()));
     let chosen = &network.spec.subnets;
     let subnets = if chosen.is_empty() { network.ranges() } else { chosen };
     pb::Network {

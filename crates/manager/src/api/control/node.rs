@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster_model::volume::copies::CopyState;
 use cluster_model::{
     Availability, Command, DrainPolicy, Manager, NodeDescription, NodeId, NodeSpec, Reply, State,
 };
@@ -30,12 +31,15 @@ pub async fn list_nodes(
     request: pb::ListNodesRequest,
 ) -> Result<pb::ListNodesResponse, Failure> {
     let view = context.read(request.stale).await?;
-    let mut all: Vec<types::Node> = Vec::with_capacity(view.state.node_count());
-    all.extend(managers_as_nodes(context, &view, |_, _| true).await);
-    all.extend(view.state.nodes().map(|node| object::node(&view.state, node)));
+    let mut all = Vec::from_iter(managers_as_nodes(context, &view, |_, _| true).await);
+    let limit = page_limit(request.limit);
+    let mut workers: Vec<_> = view.state.nodes().filter(|node| node.name > request.after).collect();
+    workers.sort_unstable_by_key(|node| &node.name);
+    // One more than fits shows that another page follows.
+    all.extend(workers.into_iter().take(limit + 1).map(|node| object::node(&view.state, node)));
     all.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     all.retain(|node| node.name > request.after);
-    let (nodes, more) = page(all.into_iter(), page_limit(request.limit));
+    let (nodes, more) = page(all.into_iter(), limit);
     let next = nodes.last().filter(|_| more).map(|last| last.name.clone()).unwrap_or_default();
     Ok(pb::ListNodesResponse { nodes, index: view.applied_index, next })
 }
@@ -180,13 +184,45 @@ pub async fn remove_node(
         }
     };
     let at_ms = context.clock.now_ms();
-    context.propose(Command::RemoveNode { id, force: request.force, at_ms }).await?;
+    let removed = context.propose(Command::RemoveNode { id, force: request.force, at_ms }).await;
+    removed.map_err(|failure| match failure.code {
+        Code::HasData => explain_data(&view.state, id).unwrap_or(failure),
+        _ => failure,
+    })?;
     tracing::info!(node_id = %id, "node removed");
     let had_keys = view.state.node(id).is_some_and(|node| view.state.serves_routes(node));
     let hosts = ingress::certificates(&view.state).into_keys().filter(|_| had_keys);
     let certificates = hosts.take(CERTIFICATES_NAMED).map(str::to_owned).collect();
     let set_aside = set_aside_on(&view.state, id);
     Ok(pb::RemoveNodeResponse { id: id.to_string(), certificates, set_aside })
+}
+
+/// Names the data that would be lost with a node separately from the data that has a second copy.
+fn explain_data(state: &State, node: NodeId) -> Option<Failure> {
+    const NAMES_MAX: usize = 5;
+    let (mut only, mut copied) = (Vec::new(), Vec::new());
+    for (volume, name, part) in state.parts_that_need(node) {
+        let second = part.second.as_ref().filter(|it| part.home == node && it.is_whole());
+        match second.and_then(|second| Some((second, state.node(second.node)?))) {
+            Some((second, other)) => {
+                let age = if second.state == CopyState::Current { "current" } else { "late" };
+                let down = if state.is_down(other.id) { ", which is down" } else { "" };
+                copied.push(format!("{volume}/{name} ({age} second copy on {}{down})", other.name));
+            }
+            None => only.push(format!("{volume}/{name}")),
+        }
+    }
+    let clause = |(verb, names): (&str, Vec<String>)| match names.len() {
+        0 => None,
+        1..=NAMES_MAX => Some(format!("{verb} {}", names.join(", "))),
+        count => {
+            Some(format!("{verb} {} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX))
+        }
+    };
+    let clauses = [("has the only copy of", only), ("is the home of", copied)];
+    let clauses: Vec<String> = clauses.into_iter().filter_map(clause).collect();
+    let message = format!("node `{}` {}", state.node(node)?.name, clauses.join("; it "));
+    (!clauses.is_empty()).then(|| Failure::new(Code::HasData, message))
 }
 
 /// The names of the set-aside data on a node.

@@ -56,7 +56,9 @@ pub async fn update_file(
     let state = context.raft.view().state;
     let newest = state.file(kind, &name).map_or(0, StoredFile::newest);
     // Written by the very command.
-    let rolling = state.services().filter(|service| service.version == index);
+    let users =
+        state.file(kind, &name).into_iter().flat_map(|file| state.services_with_file(file.id));
+    let rolling = users.filter(|service| service.version == index);
     let rolling = rolling.map(|service| service.spec.name.clone()).collect();
     let left = state.file(kind, &name).filter(|_| roll).map(|file| left(&state, file));
     tracing::info!(name, version = newest, "{} updated", kind.name());
@@ -118,7 +120,9 @@ pub async fn read_config(
 fn left(state: &State, file: &StoredFile) -> Vec<String> {
     let is_behind =
         |using: &FileUse| using.file == file.id && !using.pinned && using.version != file.newest();
-    let running = state.services().filter(|service| !service.removed && service.parent.is_none());
+    let running = state
+        .services_with_file(file.id)
+        .filter(|service| !service.removed && service.parent.is_none());
     // Jobs have it at their next run.
     let left = running
         .filter(|service| !service.spec.mode.is_job())
@@ -157,6 +161,10 @@ fn shown(state: &State, name: &str, file: &StoredFile) -> pb::StoredFile {
         created_at_ms: file.created_at_ms,
         updated_at_ms: file.updated_at_ms,
         versions: file.contents.keys().copied().collect(),
-        users: state.services().filter(|service| !service.removed).flat_map(used_by).collect(),
+        users: state
+            .services_with_file(file.id)
+            .filter(|service| !service.removed)
+            .flat_map(used_by)
+            .collect(),
     }
 }

@@ -212,3 +212,34 @@ fn new_labels_make_no_new_version() {
     let file = fixture.state.file(FileKind::Secret, NAME).unwrap();
     assert_eq!((file.labels["team"].as_str(), file.newest(), file.updated_at_ms), ("a", 1, 2));
 }
+
+/// Compares the indexes with a scan of all services after each step of every short sequence of commands.
+#[test]
+fn indexes_of_versions_agree_with_a_full_scan() {
+    for sequence in 0..4_u32.pow(4) {
+        let mut fixture = Fixture::web();
+        create(&mut fixture, "first").expect("created");
+        for step in 0..4 {
+            match sequence / 4_u32.pow(step) % 4 {
+                0 => drop(update(&mut fixture, &format!("rolled {step}"), true)),
+                1 => drop(update(&mut fixture, &format!("stored {step}"), false)),
+                2 if fixture.state.service(WEB).is_some() => drop(fixture.update(WEB, uses(0))),
+                _ => {
+                    drop(fixture.apply(Command::RemoveService { id: WEB, at_ms: 3, version: None }))
+                }
+            }
+            let state = &fixture.state;
+            let file = state.file(FileKind::Secret, NAME).expect("known");
+            let revisions = state.services().flat_map(|service| service.revisions.values());
+            let used = revisions.flat_map(|revision| &revision.task.container.options.files);
+            let used: Vec<u32> = used.map(|using| using.version).collect();
+            assert!(used.iter().all(|version| file.contents.contains_key(version)));
+            let unused =
+                file.contents.keys().filter(|it| **it != file.newest() && !used.contains(it));
+            assert!(unused.eq(state.unreferenced_versions().map(|((_, version), ..)| version)));
+            let bytes: usize = file.contents.values().map(|content| content.expose().len()).sum();
+            assert_eq!(state.file_bytes(), bytes);
+            assert_eq!(crate::State::from(state.tables.clone()), *state);
+        }
+    }
+}

@@ -3,6 +3,7 @@
 use super::NAMED;
 use crate::apply::Step;
 use crate::id::{NodeId, ServiceId, TaskId};
+use crate::state::State;
 use crate::task::{Observed, Task};
 use crate::volume::{Part, PartCopy, PartName};
 
@@ -110,21 +111,8 @@ impl Step<'_> {
 
     /// What only this node has; caches of nodes do not count.
     pub(in crate::apply) fn only_copies(&self, node: NodeId) -> Vec<String> {
-        let parts = self.state.volumes().flat_map(|(name, volume)| {
-            let here = volume.parts.iter().filter(move |(part, kept)| {
-                let begins = || {
-                    let mut tasks = kept.tasks.iter().filter_map(|id| self.state.task(*id));
-                    tasks.any(|task| task.status.state == Observed::Starting)
-                };
-                let is_cache = matches!(part, PartName::Node(_));
-                let has_second = kept.second.iter().any(|it| it.node == node && it.is_whole());
-                let has_aside = kept.asides.iter().any(|aside| aside.node == node);
-                kept.home == node && !is_cache && (kept.written || begins())
-                    || (has_second || has_aside) && self.state.is_away(kept)
-            });
-            here.map(move |(part, _)| format!("{name}/{part}"))
-        });
-        parts.take(NAMED).collect()
+        let parts = self.state.parts_that_need(node).take(NAMED);
+        parts.map(|(volume, part, _)| format!("{volume}/{part}")).collect()
     }
 
     /// The node is gone, and with it what it had.
@@ -202,4 +190,24 @@ fn may_have_written(task: &Task, before: Observed) -> bool {
             Observed::Lost => before >= Observed::Ready,
             _ => false,
         }
+}
+
+impl State {
+    /// The parts that prevent the removal of a node: it is their home, or it has a copy while their home is away.
+    pub fn parts_that_need(&self, node: NodeId) -> impl Iterator<Item = (&str, PartName, &Part)> {
+        self.volumes().flat_map(move |(name, volume)| {
+            let here = volume.parts.iter().filter(move |(part, kept)| {
+                let begins = || {
+                    let mut tasks = kept.tasks.iter().filter_map(|id| self.task(*id));
+                    tasks.any(|task| task.status.state == Observed::Starting)
+                };
+                let is_cache = matches!(part, PartName::Node(_));
+                let has_second = kept.second.iter().any(|it| it.node == node && it.is_whole());
+                let has_aside = kept.asides.iter().any(|aside| aside.node == node);
+                kept.home == node && !is_cache && (kept.written || begins())
+                    || (has_second || has_aside) && self.is_away(kept)
+            });
+            here.map(move |(part, kept)| (name, *part, kept))
+        })
+    }
 }

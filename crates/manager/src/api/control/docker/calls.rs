@@ -73,7 +73,8 @@ macro_rules! implement {
         #[async_trait::async_trait]
         impl Control for Calls {
             $(async fn $call(&self, request: pb::$request) -> Result<pb::$response, Failure> {
-                $call(&self.context, request).await.map_err(failure)
+                let handler = std::pin::pin!($call(&self.context, request));
+                self.context.computations.handle(stringify!($call), handler).await.map_err(failure)
             })*
 
             async fn watch(
