@@ -151,3 +151,22 @@ fn last_lines_outlast_their_node_a_keeper_and_the_leader() {
         is_last(lines) && said.contains("was removed: these lines are from worker-3")
     });
 }
+
+#[test]
+fn large_logs_of_one_worker_are_merged_by_time() {
+    let cluster = Cluster::bare("log-order", 1, 1, |_| {});
+    image::load_busybox(cluster.lab());
+    // Each task writes 2 times 18 MB, which is more than a manager can reorder.
+    let script = r"for round in 1 2; do
+            /busybox seq 1200 | /busybox sed s/^/$(printf %015000d 0)/; /busybox sleep 1
+        done; echo end; exec /busybox sleep 1000";
+    create(&cluster, "web", &["--replicas=2", "--log-opt=max-size=50m"], script);
+    logs_until(&cluster, &["--raw", "--tail=1", "web"], |lines, _| lines == "end\nend\n");
+    // `--until` makes it a search, which reads the files in another way.
+    for flags in [&[][..], &["--until", "2200-01-01 00:00"]] {
+        let lines = cluster.good(&[&["service", "logs", "--raw", "-t", "web"], flags].concat());
+        let times: Vec<_> = lines.lines().map(|line| line.split(' ').next()).collect();
+        assert_eq!(times.len(), 4802);
+        assert!(times.is_sorted(), "{flags:?}");
+    }
+}

@@ -40,6 +40,14 @@ pub fn time(text: &str) -> Result<Time, String> {
     })
 }
 
+/// Accepts the same forms as [`time`], but one without a zone is in UTC, like the timestamps of log lines.
+pub fn log_time(text: &str) -> Result<Moment, String> {
+    since(text).or_else(|error| {
+        let at_ms = time(text).ok().and_then(|time| time.at_ms(0, || Ok(Zone(TimeZone::UTC))).ok());
+        at_ms.map(Moment::At).ok_or(error)
+    })
+}
+
 impl Time {
     /// A time of day that occurs twice, when summer time ends, is the earlier one.
     pub fn at_ms(self, now_ms: u64, zone: impl Fn() -> Result<Zone, Error>) -> Result<u64, Error> {
@@ -127,6 +135,18 @@ mod tests {
         assert_eq!(read("EST5", "2026-12-01"), 1_796_101_200);
         assert_eq!(read("", "2026-12-01 13:00"), 1_796_130_000);
         assert!(Zone::named("Europe/Atlantis").is_none());
+    }
+
+    #[test]
+    fn log_times_need_no_seconds_and_default_to_utc() {
+        for text in [
+            "2026-12-01 13:00",
+            "2026-12-01 13:00:00",
+            "2026-12-01T13:00Z",
+            "2026-12-01 14:00+01:00",
+        ] {
+            assert_eq!(log_time(text), Ok(Moment::At(1_796_130_000_000)), "{text}");
+        }
     }
 
     #[test]

@@ -41,6 +41,8 @@ fn a_hook_deploys_and_requests_add_replicas() {
     println!("a pushed image served after {took:?} (goal: 30 s)");
     assert_eq!(body["image"], format!("{REGISTRY}/app:2"));
     serves("2");
+    let events = cluster.good(&["events"]);
+    assert!(events.contains("the deploy hook updated"), "{events}");
 
     // Between calls, which must be 5 s apart.
     replicas_follow_requests(&cluster, &visitor, &image);

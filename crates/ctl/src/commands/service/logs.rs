@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
 use cluster_compose::values::amount::{Tail, tail};
-use cluster_compose::values::moment::{Moment, since};
+use cluster_compose::values::moment::Moment;
 use cluster_docker::Printed;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::logs_response::Item;
@@ -23,6 +23,7 @@ use self::flags::Lines;
 use self::visible::visible;
 use super::ps;
 use crate::invocation::Invocation;
+use crate::local_time::log_time;
 use crate::output::Printer;
 use crate::text::moment_nanos;
 
@@ -61,8 +62,8 @@ pub struct RouteLines {
     #[arg(long, short = 'n', value_name = "N|all", value_parser = tail, allow_hyphen_values = true)]
     tail: Option<Tail>,
 
-    /// Only lines since then: 5m (ago), seconds since 1970, or RFC 3339
-    #[arg(long, value_name = "MOMENT", value_parser = since)]
+    /// Only lines since then: 5m (ago), seconds since 1970, or '2026-12-01 14:00' (UTC, unless it ends like +01:00)
+    #[arg(long, value_name = "MOMENT", value_parser = log_time)]
     since: Option<Moment>,
 }
 

@@ -2,8 +2,10 @@
 
 use cluster_client::{Client, Error};
 use cluster_compose::values::amount::{Tail, tail};
-use cluster_compose::values::moment::{Moment, since};
+use cluster_compose::values::moment::Moment;
 use cluster_pb::control::v1::{GetClusterRequest, LogSearch, LogsRequest};
+
+use crate::local_time::log_time;
 
 #[derive(Debug, Default, clap::Args)]
 pub struct Lines {
@@ -15,12 +17,12 @@ pub struct Lines {
     #[arg(long, short = 'n', value_name = "N|all", value_parser = tail, allow_hyphen_values = true)]
     pub tail: Option<Tail>,
 
-    /// Only lines since then: 5m (ago), seconds since 1970, or RFC 3339
-    #[arg(long, value_name = "MOMENT", value_parser = since)]
+    /// Only lines since then: 5m (ago), seconds since 1970, or '2026-12-01 14:00' (UTC, unless it ends like +01:00)
+    #[arg(long, value_name = "MOMENT", value_parser = log_time)]
     pub since: Option<Moment>,
 
     /// Only lines until then; --follow ends there
-    #[arg(long, value_name = "MOMENT", value_parser = since)]
+    #[arg(long, value_name = "MOMENT", value_parser = log_time)]
     pub until: Option<Moment>,
 
     #[command(flatten)]
