@@ -1,5 +1,6 @@
 //! The tree.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -99,7 +100,7 @@ impl Node {
                 let is_there = |(key, node): (&str, &Node)| {
                     theirs.get(key).is_some_and(|one| node.says_as(one))
                 };
-                ours.0.len() == theirs.0.len() && ours.iter().all(is_there)
+                ours.entries.len() == theirs.entries.len() && ours.iter().all(is_there)
             }
             (Value::Null, Value::Null) => true,
             _ => self.text().is_some() && self.text() == other.text(),
@@ -147,15 +148,19 @@ impl Node {
 
 /// Keys in the order of the file.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Map(Vec<(String, Node)>);
+pub struct Map {
+    entries: Vec<(String, Node)>,
+    /// The position of each key in `entries`.
+    positions: BTreeMap<String, usize>,
+}
 
 impl Map {
     pub fn get(&self, key: &str) -> Option<&Node> {
-        self.0.iter().find(|(known, _)| known == key).map(|(_, node)| node)
+        Some(&self.entries[*self.positions.get(key)?].1)
     }
 
     pub fn get_mut(&mut self, key: &str) -> Option<&mut Node> {
-        self.0.iter_mut().find(|(known, _)| known == key).map(|(_, node)| node)
+        Some(&mut self.entries[*self.positions.get(key)?].1)
     }
 
     /// The text of a key, if it has one.
@@ -168,46 +173,63 @@ impl Map {
         let key = key.into();
         match self.get_mut(&key) {
             Some(old) => *old = node,
-            None => self.0.push((key, node)),
+            None => {
+                self.positions.insert(key.clone(), self.entries.len());
+                self.entries.push((key, node));
+            }
         }
     }
 
     /// Before all others.
     pub fn put_first(&mut self, key: &str, node: Node) {
         self.remove(key);
-        self.0.insert(0, (key.to_owned(), node));
+        self.entries.insert(0, (key.to_owned(), node));
+        self.reindex();
     }
 
     pub fn remove(&mut self, key: &str) -> Option<Node> {
-        let at = self.0.iter().position(|(known, _)| known == key)?;
-        Some(self.0.remove(at).1)
+        let (_, node) = self.entries.remove(*self.positions.get(key)?);
+        self.reindex();
+        Some(node)
     }
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&str, &Node)> {
-        self.0.iter().map(|(key, node)| (key.as_str(), node))
+        self.entries.iter().map(|(key, node)| (key.as_str(), node))
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&str, &mut Node)> {
-        self.0.iter_mut().map(|(key, node)| (key.as_str(), node))
+        self.entries.iter_mut().map(|(key, node)| (key.as_str(), node))
     }
 
     pub fn retain(&mut self, mut keep: impl FnMut(&str, &Node) -> bool) {
-        self.0.retain(|(key, node)| keep(key, node));
+        self.entries.retain(|(key, node)| keep(key, node));
+        self.reindex();
     }
 
     /// In the order that another map has; keys that it has not come last.
     pub fn sort_as(&mut self, order: &Map) {
-        let place = |key: &str| order.0.iter().position(|(known, _)| known == key);
-        self.0.sort_by_cached_key(|(key, _)| place(key).unwrap_or(usize::MAX));
+        let place = |key: &str| order.positions.get(key).copied();
+        self.entries.sort_by_cached_key(|(key, _)| place(key).unwrap_or(usize::MAX));
+        self.reindex();
+    }
+
+    fn reindex(&mut self) {
+        self.positions.clear();
+        for (position, (key, _)) in self.entries.iter().enumerate() {
+            self.positions.entry(key.clone()).or_insert(position);
+        }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.entries.is_empty()
     }
 }
 
 impl<K: Into<String>> FromIterator<(K, Node)> for Map {
     fn from_iter<T: IntoIterator<Item = (K, Node)>>(entries: T) -> Self {
-        Self(entries.into_iter().map(|(key, node)| (key.into(), node)).collect())
+        let entries = entries.into_iter().map(|(key, node)| (key.into(), node)).collect();
+        let mut map = Self { entries, positions: BTreeMap::new() };
+        map.reindex();
+        map
     }
 }

@@ -219,6 +219,7 @@ pub struct Surroundings<'a> {
     /// The volumes that the cluster has; empty if it was not asked.
     pub volumes: &'a BTreeSet<String>,
     /// Its services; empty if it was not asked.
+    /// They must be sorted by name.
     pub services: &'a [pb::Service],
     /// Whether the stack's services that the file no longer has will be removed.
     pub prunes: bool,
@@ -297,13 +298,14 @@ fn read_without(
     chosen.retain(|(key, _)| !is_replaced(key));
     let mut objects = Objects::new(&whole, around);
     let mut members = Vec::new();
+    let owners = addresses::owners(&services);
     for (key, part) in &chosen {
         let mut member = service::read(key, part, &mut objects, &mut notices)?;
         member.after.retain(|dependency| !is_replaced(&dependency.on));
         routes::read(part, &mut member, &mut notices)?;
         let task = member.spec.task.get_or_insert_default();
         let container = task.container.get_or_insert_default();
-        addresses::replace(&services, part, container, &mut notices);
+        addresses::replace(&owners, part, container, &mut notices);
         let devices = gpus::read(part, &mut notices)?;
         task.constraints.extend(gpus::constraints(&devices));
         let options = container.options.get_or_insert_default();
@@ -325,7 +327,8 @@ fn read_without(
         }
     }
     let missing = objects.missing();
-    let is_out = |key: &&str| !is_replaced(key) && chosen.iter().all(|(chosen, _)| chosen != key);
+    let chosen: BTreeSet<&str> = chosen.iter().map(|(key, _)| *key).collect();
+    let is_out = |key: &&str| !is_replaced(key) && !chosen.contains(key);
     let keys = services.services()?.into_iter().map(|(key, _)| key);
     let left_out = keys.filter(is_out).map(|key| objects.own_name(key)).collect();
     let protection = std::mem::take(&mut objects.protection);

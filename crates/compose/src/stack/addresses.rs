@@ -11,12 +11,11 @@ const KEYS: [&str; 2] = ["ipv4_address", "ipv6_address"];
 
 /// Replaces uses of such an address by the name of the service that was to have it.
 pub fn replace(
-    services: &Part<'_>,
+    owners: &[(&str, &str)],
     service: &Part<'_>,
     container: &mut pb::ContainerSpec,
     notices: &mut Vec<Notice>,
 ) {
-    let owners = owners(services);
     if owners.is_empty() {
         return;
     }
@@ -40,7 +39,7 @@ pub fn replace(
         .retain(|host| is_right("extra_hosts", &host.address, "its name leads to the service"));
     for (key, texts) in [("environment", &mut container.env), ("command", &mut container.args)] {
         for text in texts {
-            for (address, owner) in &owners {
+            for (address, owner) in owners {
                 if let Some(other) = with_name(text, address, owner) {
                     *text = other;
                     report(key, address, owner, &format!("`{owner}` is written instead"));
@@ -51,7 +50,7 @@ pub fn replace(
 }
 
 /// The fixed addresses, each with its service.
-fn owners<'a>(services: &Part<'a>) -> Vec<(&'a str, &'a str)> {
+pub fn owners<'a>(services: &Part<'a>) -> Vec<(&'a str, &'a str)> {
     let mut owners = Vec::new();
     for (key, service) in services.services().unwrap_or_default() {
         let networks = service.get("networks").and_then(|networks| networks.named().ok());

@@ -14,9 +14,10 @@ use super::StackService;
 pub const COMPOSE_RULES_LABEL: &str = "cluster.compose-rules";
 const COMPOSE_RULES: &str = "0.3";
 
-/// Finds a service by its name in the cluster.
+/// Finds a service by its name in the cluster. `services` is sorted by name.
 pub fn find<'a>(services: &'a [pb::Service], name: &str) -> Option<&'a pb::Service> {
-    services.iter().find(|service| service.spec.as_ref().is_some_and(|spec| spec.name == name))
+    let name_of = |service: &'a pb::Service| service.spec.as_ref().map(|spec| spec.name.as_str());
+    services.get(services.binary_search_by_key(&Some(name), name_of).ok()?)
 }
 
 pub fn container(service: &pb::Service) -> Option<&pb::ContainerSpec> {

@@ -1,19 +1,23 @@
 //! What happens when a container exits by itself: which services are jobs, and which others may exit. This is decided
 //! after all services are read, since one may wait for another to complete.
 
+use std::collections::BTreeSet;
+
 use cluster_pb::types::v1::restart_policy::Condition;
 
 use super::part::Part;
 use super::{Notice, StackService, deploy};
 
+/// `members` has the same order as `chosen`.
 pub fn decide(
     chosen: &[(&str, Part<'_>)],
     members: &mut [StackService],
     notices: &mut Vec<Notice>,
 ) {
-    for (key, part) in chosen {
-        let is_awaited = members.iter().any(|member| member.after.iter().any(|on| on.on == *key));
-        let Some(member) = members.iter_mut().find(|member| member.key == *key) else { continue };
+    let dependencies = members.iter().flat_map(|member| &member.after);
+    let awaited: BTreeSet<String> = dependencies.map(|dependency| dependency.on.clone()).collect();
+    for ((key, part), member) in chosen.iter().zip(members) {
+        let is_awaited = awaited.contains(*key);
         let serves =
             is_awaited || part.get("healthcheck").is_some() || !member.spec.ports.is_empty();
         let is_job = member.is_job();

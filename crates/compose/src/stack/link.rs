@@ -1,6 +1,6 @@
 //! Relations between services: `links`, `volumes_from`, and dependencies.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use cluster_input::quote::shortened;
 use cluster_pb::types::v1 as pb;
@@ -19,11 +19,13 @@ pub fn link(
     chosen: &[(&str, Part<'_>)],
     members: &mut [StackService],
 ) -> Result<(), Problem> {
+    let positions: BTreeMap<String, usize> =
+        members.iter().map(|it| it.key.clone()).zip(0..).collect();
     for (key, part) in chosen {
         if let Some(links) = part.get("links") {
             for item in links.items()? {
                 let (on, alias) = item.text()?.split_once(':').unwrap_or((item.text()?, ""));
-                let other = members.iter_mut().find(|member| member.key == on);
+                let other = positions.get(on).map(|at| &mut members[*at]);
                 let other = other.ok_or_else(|| refuse_absent(&item, on, services))?;
                 let task = other.spec.task.get_or_insert_default();
                 let options =
@@ -35,7 +37,7 @@ pub fn link(
                         }
                     }
                 }
-                let from = members.iter_mut().find(|member| member.key == *key);
+                let from = positions.get(*key).map(|at| &mut members[*at]);
                 if let Some(from) =
                     from.filter(|from| from.after.iter().all(|known| known.on != on))
                 {
@@ -51,11 +53,10 @@ pub fn link(
                 take_mounts(&item, key, members, services)?;
             }
         }
-        let keys: BTreeSet<String> = members.iter().map(|member| member.key.clone()).collect();
-        let Some(member) = members.iter_mut().find(|member| member.key == *key) else { continue };
-        member.after.retain(|needed| needed.is_required || keys.contains(&needed.on));
+        let Some(member) = positions.get(*key).map(|at| &mut members[*at]) else { continue };
+        member.after.retain(|needed| needed.is_required || positions.contains_key(&needed.on));
         for Dependency { on, until, .. } in member.after.clone() {
-            let Some(other) = members.iter_mut().find(|member| member.key == on) else {
+            let Some(other) = positions.get(&on).map(|at| &mut members[*at]) else {
                 let at = part.get("depends_on").unwrap_or(part.clone());
                 return Err(refuse_absent(&at, &on, services));
             };

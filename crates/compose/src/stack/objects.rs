@@ -26,6 +26,8 @@ pub struct Objects<'a> {
     around: &'a Surroundings<'a>,
     networks: BTreeSet<String>,
     files: Vec<StoredFile>,
+    /// The kinds and names of `files`.
+    file_names: BTreeSet<(FileKind, String)>,
     externals: Vec<External>,
     /// The names of secrets and configs that were made from files, by the files' paths.
     sent: BTreeMap<(FileKind, String), String>,
@@ -47,6 +49,7 @@ impl<'a> Objects<'a> {
             around,
             networks: BTreeSet::new(),
             files: Vec::new(),
+            file_names: BTreeSet::new(),
             externals: Vec::new(),
             sent: BTreeMap::new(),
             missing: Vec::new(),
@@ -216,7 +219,7 @@ impl<'a> Objects<'a> {
             self.external(ExternalKind::File(kind), &name, &declared);
             return Ok(name);
         }
-        if self.files.iter().any(|known| known.kind == kind && known.name == name) {
+        if self.file_names.contains(&(kind, name.clone())) {
             return Ok(name);
         }
         let mut content = None;
@@ -260,6 +263,7 @@ impl<'a> Objects<'a> {
         // Secrets without placeholders were stored as plain secrets, and cannot become templates.
         template &= kind == FileKind::Config || content.windows(2).any(|pair| pair == b"{{");
         let place = declared.node.place.clone();
+        self.file_names.insert((kind, name.clone()));
         self.files.push(StoredFile { kind, name: name.clone(), content, template, place });
         Ok(name)
     }
@@ -334,6 +338,7 @@ impl<'a> Objects<'a> {
             place,
         };
         self.files.push(file);
+        self.file_names.insert((kind, name.clone()));
         self.sent.insert((kind, path.to_owned()), name.clone());
         name
     }
@@ -352,7 +357,9 @@ impl<'a> Objects<'a> {
         let is_free = |key: &String| {
             let name = self.own_name(key);
             sections.iter().all(|section| self.declared(section, key).is_none())
-                && self.files.iter().all(|file| file.name != name)
+                && [FileKind::Secret, FileKind::Config]
+                    .iter()
+                    .all(|kind| !self.file_names.contains(&(*kind, name.clone())))
         };
         let key = numbered.take(10_000).find(is_free);
         self.own_name(&key.unwrap_or(path))

@@ -12,24 +12,27 @@ const LABEL_BYTES_MAX: usize = 4096;
 
 /// Keeps the file's order otherwise.
 pub fn by_dependency(members: Vec<StackService>) -> Result<Vec<StackService>, Problem> {
-    let mut waiting = members;
-    let mut ordered: Vec<StackService> = Vec::with_capacity(waiting.len());
-    while !waiting.is_empty() {
-        let is_ready = |member: &StackService| {
-            member
-                .after
-                .iter()
-                .all(|dependency| ordered.iter().any(|done| done.key == dependency.on))
-        };
-        let Some(next) = waiting.iter().position(is_ready) else {
-            let circle: Vec<&str> = waiting.iter().map(|member| member.key.as_str()).collect();
-            let problem =
-                format!("services depend on each other in a circle: {}", circle.join(", "));
-            return Err(Problem::new(waiting[0].place.clone(), problem));
-        };
-        ordered.push(waiting.remove(next));
+    let mut dependents: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+    for (position, member) in members.iter().enumerate() {
+        for dependency in &member.after {
+            dependents.entry(dependency.on.clone()).or_default().push(position);
+        }
     }
-    Ok(ordered)
+    let mut unmet: Vec<usize> = members.iter().map(|member| member.after.len()).collect();
+    let mut ready: BTreeSet<usize> = (0..unmet.len()).filter(|at| unmet[*at] == 0).collect();
+    let mut waiting: Vec<Option<StackService>> = members.into_iter().map(Some).collect();
+    let mut ordered = Vec::with_capacity(waiting.len());
+    while let Some(member) = ready.pop_first().and_then(|position| waiting[position].take()) {
+        for dependent in dependents.remove(&member.key).unwrap_or_default() {
+            unmet[dependent] -= 1;
+            ready.extend((unmet[dependent] == 0).then_some(dependent));
+        }
+        ordered.push(member);
+    }
+    let Some(first) = waiting.iter().flatten().next() else { return Ok(ordered) };
+    let circle: Vec<&str> = waiting.iter().flatten().map(|member| member.key.as_str()).collect();
+    let problem = format!("services depend on each other in a circle: {}", circle.join(", "));
+    Err(Problem::new(first.place.clone(), problem))
 }
 
 /// Records the dependencies in labels, because `stack rm` has no file. `ordered` is the result of [`by_dependency`].
@@ -54,13 +57,16 @@ pub fn label_dependencies(ordered: &mut [StackService]) {
 }
 
 /// Divides items into groups that stop one after another, dependents first. The items of one group can stop concurrently.
-pub fn stop_groups<T>(mut remaining: Vec<&T>, depends_on: impl Fn(&T, &T) -> bool) -> Vec<Vec<&T>> {
+pub fn stop_groups<'a: 'b, 'b, T>(
+    mut remaining: Vec<&'a T>,
+    name: impl Fn(&'b T) -> &'b str,
+    dependencies: impl Fn(&'b T) -> Vec<&'b str>,
+) -> Vec<Vec<&'a T>> {
     let mut groups = Vec::new();
     while !remaining.is_empty() {
-        let (needed, free): (Vec<&T>, Vec<&T>) = remaining
-            .iter()
-            .copied()
-            .partition(|item| remaining.iter().any(|other| depends_on(other, item)));
+        let names: BTreeSet<&str> = remaining.iter().flat_map(|&item| dependencies(item)).collect();
+        let (needed, free): (Vec<&T>, Vec<&T>) =
+            remaining.into_iter().partition(|&item| names.contains(name(item)));
         if free.is_empty() {
             // The dependencies form a cycle, so the rest has no order.
             groups.push(needed);

@@ -21,7 +21,7 @@ pub fn decide(
         for mount in own_volumes(member) {
             let user = (member.key.clone(), member.spec.replicas);
             let known = users.entry(mount.source.clone()).or_default();
-            if !known.contains(&user) {
+            if known.last() != Some(&user) {
                 known.push(user);
             }
         }
@@ -29,19 +29,20 @@ pub fn decide(
     stay_together(members, &users);
     users.retain(|volume, _| !present.contains(volume));
     let mut notices = Vec::new();
+    let global: BTreeSet<String> =
+        members.iter().filter(|it| it.is_global()).map(|it| it.key.clone()).collect();
+    let parts: BTreeMap<&str, &Part<'_>> = chosen.iter().map(|(key, part)| (*key, part)).collect();
+    let mut shared = BTreeSet::new();
     for (volume, users) in users {
         // Global services use the part on each task's node.
-        let is_everywhere = |(key, _): &(String, u32)| {
-            members.iter().any(|member| member.key == *key && member.is_global())
-        };
-        if users.iter().any(is_everywhere) {
+        if users.iter().any(|(key, _)| global.contains(key)) {
             continue;
         }
         if users.len() > 1 {
-            share(&volume, members);
+            shared.insert(volume.clone());
         }
         let Some((key, _)) = users.iter().find(|(_, replicas)| *replicas > 1) else { continue };
-        let part = chosen.iter().find(|(known, _)| known == key).map(|(_, part)| part);
+        let part = parts.get(key.as_str());
         let Some(part) = part.and_then(|part| part.get("volumes")) else { continue };
         let names: Vec<&str> = users.iter().map(|(key, _)| key.as_str()).collect();
         notices.push(part.notice(match names.len() {
@@ -53,16 +54,17 @@ pub fn decide(
             _ => format!("{} share volume {volume}, and so run on one node", names.join(" and ")),
         }));
     }
+    share(&shared, members);
     notices
 }
 
-/// Makes a volume one folder for all, from the beginning: replicas that are added later find the data, too.
-fn share(volume: &str, members: &mut [StackService]) {
+/// Makes each volume one folder for all, from the beginning: replicas that are added later find the data, too.
+fn share(volumes: &BTreeSet<String>, members: &mut [StackService]) {
     let mounts = members.iter_mut().flat_map(|member| {
         let container = member.spec.task.as_mut().and_then(|task| task.container.as_mut());
         container.into_iter().flat_map(|container| &mut container.mounts)
     });
-    let mounts = mounts.filter(|mount| mount.source == volume);
+    let mounts = mounts.filter(|mount| volumes.contains(&mount.source));
     for spec in mounts.filter_map(|mount| mount.volume.as_mut()) {
         spec.per = Per::All.to_string();
     }

@@ -23,14 +23,16 @@ pub fn dependencies(stack: &Stack) -> Dependencies {
 
 /// Divides the members into groups that stop one after another. The members of one group can stop concurrently.
 pub fn stop_order<'a>(members: &'a [Member], declared: &Dependencies) -> Vec<Vec<&'a Member>> {
-    stop_groups(members.iter().collect(), |member: &Member, other: &Member| {
-        depends_on(member, &other.key, declared)
-    })
+    stop_groups(
+        members.iter().collect(),
+        |member| &member.key,
+        |member| depends_on(member, declared),
+    )
 }
 
-fn depends_on(member: &Member, key: &str, declared: &Dependencies) -> bool {
+fn depends_on<'a>(member: &'a Member, declared: &'a Dependencies) -> Vec<&'a str> {
     // The label has the form `db:service_healthy:false,cache:service_started:false`.
     let label = text(&member.json["Config"]["Labels"]["com.docker.compose.depends_on"]);
-    label.split(',').any(|entry| entry.split(':').next() == Some(key))
-        || declared.get(&member.key).is_some_and(|keys| keys.iter().any(|known| known == key))
+    let labelled = label.split(',').filter_map(|entry| entry.split(':').next());
+    labelled.chain(declared.get(&member.key).into_iter().flatten().map(String::as_str)).collect()
 }

@@ -70,13 +70,28 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         return Ok(());
     }
     let mut table = Table::new(["FIELD", "FROM", "TO"]);
-    view.differences.into_iter().flat_map(Difference::rows).for_each(|row| table.row(row));
+    table_rows(view.differences).into_iter().for_each(|row| table.row(row));
     printer.table(&table)
+}
+
+/// The rows of a table. Unlike JSON output, it omits fields that only follow from another changed field.
+pub fn table_rows(mut differences: Vec<Difference>) -> Vec<[String; 3]> {
+    /// A field, and the fields that its change explains.
+    const IMPLIED: [(&str, &[&str]); 2] = [
+        ("image", &["spec.container.image", "spec.container.options.image_digest"]),
+        ("replicas", &["desired"]),
+    ];
+    for (field, implied) in IMPLIED {
+        if differences.iter().any(|difference| difference.field == field) {
+            differences.retain(|difference| !implied.contains(&difference.field.as_str()));
+        }
+    }
+    differences.into_iter().flat_map(Difference::rows).collect()
 }
 
 impl Difference {
     /// For people: the field, what it was, what it is. Of lists only what is not in both.
-    pub fn rows(self) -> Vec<[String; 3]> {
+    fn rows(self) -> Vec<[String; 3]> {
         let Self { field, from, to } = self;
         let list = |side: &Option<Value>| match side {
             Some(Value::Array(items)) => items.clone(),

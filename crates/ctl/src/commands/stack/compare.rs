@@ -1,6 +1,6 @@
 //! What a stack asks for beside what the cluster has. Values in, values out.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_client::{Client, Error};
 use cluster_compose::SourcePlace;
@@ -63,6 +63,8 @@ pub fn admit(stack: &Stack, present: &Present) -> Result<(), Error> {
     for member in &stack.services {
         admit_service(stack, member, present)?;
     }
+    let others = present.services.iter().filter(|other| stack_of(other) != Some(&stack.name));
+    refuse_taken_ports(stack, others, "publish another port, or remove that service")?;
     routes::admit(stack, present)
 }
 
@@ -97,15 +99,16 @@ fn folders_of_nodes(stack: &Stack, present: &Present) -> Option<String> {
 
 /// Volumes of which each replica has its own part, and that others look into.
 fn data_apart(stack: &Stack, present: &Present) -> Vec<String> {
+    let mut users: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for member in &stack.services {
+        let containers = member.spec.task.iter().flat_map(|task| &task.container);
+        let sources = containers.flat_map(|it| &it.mounts).map(|mount| mount.source.as_str());
+        for source in BTreeSet::from_iter(sources) {
+            users.entry(source).or_default().push(&member.key);
+        }
+    }
     let notice = |volume: &Volume| {
-        let uses_it = |member: &&StackService| {
-            let container = member.spec.task.as_ref().and_then(|task| task.container.as_ref());
-            container.is_some_and(|container| {
-                container.mounts.iter().any(|mount| mount.source == volume.name)
-            })
-        };
-        let users: Vec<&str> =
-            stack.services.iter().filter(uses_it).map(|member| member.key.as_str()).collect();
+        let users = users.get(volume.name.as_str())?;
         let of_slots = volume.parts.iter().filter(|part| part.name.parse::<u32>().is_ok()).count();
         (of_slots > 1 && users.len() > 1).then(|| {
             format!(
@@ -128,10 +131,8 @@ fn folder_behind(volume: &pb::VolumeSpec) -> Option<&str> {
 
 /// Refuses what cannot work in any cluster.
 pub fn check(stack: &Stack) -> Result<(), Refusal> {
-    stack.services.iter().try_for_each(|member| {
-        check_spec(member)?;
-        refuse_taken_ports(stack, member, std::iter::empty(), "publish another port")
-    })?;
+    stack.services.iter().try_for_each(check_spec)?;
+    refuse_taken_ports(stack, std::iter::empty(), "publish another port")?;
     routes::check(stack)
 }
 
@@ -187,44 +188,42 @@ fn admit_service(stack: &Stack, member: &StackService, present: &Present) -> Res
             Error::refused(message).hint("give this stack another name, or remove the service")
         );
     }
-    let others = present.services.iter().filter(|other| stack_of(other) != Some(&stack.name));
-    Ok(refuse_taken_ports(stack, member, others, "publish another port, or remove that service")?)
+    Ok(())
 }
 
 /// A service with another name than before begins beside the old one, which keeps its ports and routes.
 pub fn refuse_ports_left_behind(stack: &Stack, present: &Present) -> Result<(), Error> {
     let hint = "the file does not have that service any more: --prune removes it";
-    stack
-        .services
-        .iter()
-        .try_for_each(|member| refuse_taken_ports(stack, member, gone(stack, present), hint))?;
+    refuse_taken_ports(stack, gone(stack, present), hint)?;
     routes::refuse_left_behind(stack, present)
 }
 
 /// A port leads to one service, of the file or of these others.
 fn refuse_taken_ports<'a>(
     stack: &'a Stack,
-    member: &'a StackService,
     others: impl Iterator<Item = &'a pb::Service>,
     hint: &str,
 ) -> Result<(), Refusal> {
-    let own = stack.services.iter().take_while(|other| other.key != member.key);
-    let own = own.map(|other| (other.spec.name.as_str(), &other.spec.ports));
-    let others: Vec<(&str, &Vec<pb::PortSpec>)> =
-        others.map(|other| (name_of(other), &other.ports)).chain(own).collect();
-    let published = |port: &&pb::PortSpec| port.published > 0 && !port.host;
-    for port in member.spec.ports.iter().filter(published) {
-        let is_same = |other: &pb::PortSpec| {
-            (other.published, other.protocol() == pb::port_spec::Protocol::Udp)
-                == (port.published, port.protocol() == pb::port_spec::Protocol::Udp)
-                && !other.host
-        };
-        if let Some((other, _)) = others.iter().find(|(_, ports)| ports.iter().any(is_same)) {
+    let number = |port: &pb::PortSpec| {
+        let is_udp = port.protocol() == pb::port_spec::Protocol::Udp;
+        (port.published > 0 && !port.host).then_some((port.published, is_udp))
+    };
+    let mut owners = BTreeMap::new();
+    for other in others {
+        owners.extend(other.ports.iter().filter_map(number).map(|port| (port, name_of(other))));
+    }
+    for member in &stack.services {
+        let ports = &member.spec.ports;
+        if let Some((port, other)) =
+            ports.iter().find_map(|it| Some((it, owners.get(&number(it)?)?)))
+        {
             let (key, port) = (&member.key, written(port));
             let message = format!("services.{key}.ports: {port}: service `{other}` has this port");
             let error = Error::refused(message).hint(hint);
             return Err(Refusal { place: member.place.clone(), error });
         }
+        owners
+            .extend(ports.iter().filter_map(number).map(|port| (port, member.spec.name.as_str())));
     }
     Ok(())
 }
@@ -316,10 +315,10 @@ fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> p
 /// Whether a service keeps its version of a file. Those that the stack brings with it are what they are in the file.
 /// Of others the stack says nothing: a service that went back to an earlier one stays with it.
 pub fn is_kept<'a>(stack: &'a Stack, present: &'a Present) -> impl Fn(&pb::FileUse) -> bool + 'a {
-    |used| {
-        let is_it =
-            |file: &&StoredFile| (kind_number(file.kind), &file.name) == (used.kind, &used.name);
-        stack.files.iter().find(is_it).is_none_or(|file| {
+    let key = |file: &StoredFile| (kind_number(file.kind), file.name.clone());
+    let files: BTreeMap<_, _> = stack.files.iter().map(|file| (key(file), file)).collect();
+    move |used| {
+        files.get(&(used.kind, used.name.clone())).is_none_or(|file| {
             let known = present.file(file.kind, &file.name);
             known.and_then(|known| known.versions.last()) == Some(&used.version)
         })
@@ -328,12 +327,13 @@ pub fn is_kept<'a>(stack: &'a Stack, present: &'a Present) -> impl Fn(&pb::FileU
 
 /// Services of the stack that its file does not have any more.
 pub fn gone<'a>(stack: &'a Stack, present: &'a Present) -> impl Iterator<Item = &'a pb::Service> {
-    let is_wanted = |service: &pb::Service| {
-        stack.services.iter().any(|member| member.spec.name == name_of(service))
-            || stack.left_out.iter().any(|name| name == name_of(service))
-    };
+    let names = stack.services.iter().map(|member| &member.spec.name).chain(&stack.left_out);
+    let wanted: BTreeSet<&str> = names.map(String::as_str).collect();
     // What `clusterctl run` started beside them has a name of its own, and ends by itself.
     let is_member =
         |service: &&pb::Service| name_of(service).starts_with(&format!("{}_", stack.name));
-    present.of_stack(&stack.name).filter(is_member).filter(move |service| !is_wanted(service))
+    present
+        .of_stack(&stack.name)
+        .filter(is_member)
+        .filter(move |service| !wanted.contains(name_of(service)))
 }

@@ -122,7 +122,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     // The later deploy wins. A change of the earlier one may have been made since the services were read.
     let withdrawn = queue::withdraw_all(&mut client, &stack.name).await?;
     if !withdrawn.is_empty() {
-        present.services = client.all_services(false).await?;
+        present.reload_services(&mut client).await?;
     }
     for queued in withdrawn.iter().filter(|queued| queued.failure.is_empty()) {
         if stack.services.iter().all(|member| member.spec.name != queued.service) {

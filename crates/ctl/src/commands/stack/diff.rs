@@ -1,5 +1,7 @@
 //! `stack diff [STACK]`
 
+use std::collections::BTreeSet;
+
 use cluster_client::Error;
 use cluster_client::view::ServiceView;
 use cluster_model::secrets::FileKind;
@@ -11,7 +13,7 @@ use super::compare::{admit, gone, is_kept, notices, place_by_role, wanted};
 use super::files::{Files, warn_of_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
 use super::{protection, queue};
-use crate::commands::service::diff::{Difference, differences};
+use crate::commands::service::diff::{Difference, differences, table_rows};
 use crate::commands::service::routing;
 use crate::invocation::Invocation;
 use crate::output::{Format, Table};
@@ -91,6 +93,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         let differences = changes.map(|it| difference(it.field, it.from, it.to)).collect();
         note("volume", update.name(), "update", differences);
     }
+    let changed = BTreeSet::from_iter(changed);
     let is_kept = is_kept(&stack, &present);
     for member in &stack.services {
         let existing = present.service(&member.spec.name);
@@ -132,7 +135,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             table.row([action.to_owned(), object, String::new(), String::new(), String::new()]);
             continue;
         }
-        for [field, from, to] in differences.into_iter().flat_map(Difference::rows) {
+        for [field, from, to] in table_rows(differences) {
             table.row([action.to_owned(), object.clone(), field, from, to]);
         }
     }

@@ -59,7 +59,7 @@ fn volumes(stack: &Stack, present: &Present) -> Result<(), Error> {
         container.into_iter().flat_map(|container| &container.mounts)
     });
     for mount in mounts {
-        let known = present.volumes.iter().find(|known| known.name == mount.source);
+        let known = present.volume(&mount.source);
         let (Some(wanted), Some(known)) = (&mount.volume, known.filter(|known| !known.plain))
         else {
             continue;

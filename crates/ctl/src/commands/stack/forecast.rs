@@ -1,5 +1,7 @@
 //! A deploy as changes that managers can plan without doing them.
 
+use std::collections::BTreeSet;
+
 use cluster_compose::stack::{ExternalKind, Stack, StackService};
 use cluster_model::network::is_reserved;
 use cluster_model::secrets::FileKind;
@@ -9,7 +11,7 @@ use cluster_pb::types::v1 as pb;
 
 use super::compare::{gone, is_kept, wanted};
 use super::fixed::is_made_anew;
-use super::present::Present;
+use super::present::{Present, stack_of};
 use super::routes::is_in_the_way;
 use crate::commands::service::{check, routing};
 
@@ -43,20 +45,24 @@ fn plan(
     changed: &[(i32, String)],
     removals: Option<Vec<Change>>,
 ) -> Vec<Change> {
+    let changed = BTreeSet::from_iter(changed.iter().cloned());
     let removes = removals.is_some();
     let mut changes = removals.unwrap_or_default();
     // A forecast knows no service that makes way: those that take over come last, and are planned without routes.
     let takes_over = |member: &StackService| {
-        present.of_stack(&stack.name).any(|holder| is_in_the_way(holder, member))
+        present
+            .possible_conflicts(member)
+            .any(|holder| stack_of(holder) == Some(&stack.name) && is_in_the_way(holder, member))
     };
     let mut members: Vec<&StackService> = stack.services.iter().collect();
     members.sort_by_cached_key(|member| takes_over(member));
+    let is_kept = is_kept(stack, present);
     for member in members {
         let existing = present.service(&member.spec.name);
         let routed =
             if takes_over(member) { pb::Routing::default() } else { member.routing.clone() };
         let routing = routing::if_changed(existing.and_then(|it| it.routing.as_ref()), &routed);
-        let mut spec = wanted(member, existing, is_kept(stack, present));
+        let mut spec = wanted(member, existing, &is_kept);
         let before = existing.and_then(|service| service.spec.as_ref());
         let task = spec.task.get_or_insert_default();
         let files = task.container.iter().flat_map(|container| &container.options);

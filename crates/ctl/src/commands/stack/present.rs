@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{ExternalKind, LABEL, Stack, StoredFile as StackFile};
+use cluster_compose::stack::{
+    ExternalKind, LABEL, Share, Stack, StackService, StoredFile as StackFile,
+};
 use cluster_compose::values::secrets::kind_number;
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{
@@ -12,8 +14,10 @@ use cluster_pb::control::v1::{
 };
 use cluster_pb::types::v1::Service;
 
+use super::routes::ShareIndex;
 use crate::machines::Machines;
 
+/// Services, volumes, secrets and configs are sorted by name.
 pub struct Present {
     pub services: Vec<Service>,
     pub networks: Vec<Network>,
@@ -21,6 +25,7 @@ pub struct Present {
     pub secrets: Vec<StoredFile>,
     pub configs: Vec<StoredFile>,
     pub machines: Machines,
+    shares: ShareIndex,
 }
 
 impl Present {
@@ -29,7 +34,7 @@ impl Present {
             let request = ListFilesRequest { stale, kind: kind_number(kind) };
             client.list_files(request).await.map(|answer| answer.files)
         };
-        Ok(Self {
+        let mut present = Self {
             services: client.all_services(stale).await?,
             networks: client.list_networks(ListNetworksRequest { stale }).await?.networks,
             volumes: client
@@ -39,11 +44,37 @@ impl Present {
             secrets: files(client, FileKind::Secret).await?,
             configs: files(client, FileKind::Config).await?,
             machines: Machines::of(client.all_nodes(stale).await?),
-        })
+            shares: ShareIndex::default(),
+        };
+        present.volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        present.secrets.sort_by(|a, b| a.name.cmp(&b.name));
+        present.configs.sort_by(|a, b| a.name.cmp(&b.name));
+        present.index_services();
+        Ok(present)
+    }
+
+    pub async fn reload_services(&mut self, client: &mut Client) -> Result<(), Error> {
+        self.services = client.all_services(false).await?;
+        self.index_services();
+        Ok(())
+    }
+
+    fn index_services(&mut self) {
+        self.services.sort_by(|a, b| name_of(a).cmp(name_of(b)));
+        self.shares = ShareIndex::new(self.services.iter().map(Share::held_by));
     }
 
     pub fn service(&self, name: &str) -> Option<&Service> {
-        self.services.iter().find(|service| name_of(service) == name)
+        self.services.get(self.services.binary_search_by_key(&name, name_of).ok()?)
+    }
+
+    pub fn volume(&self, name: &str) -> Option<&Volume> {
+        self.volumes.get(self.volumes.binary_search_by_key(&name, |it| &it.name).ok()?)
+    }
+
+    /// The services whose routes or web ports may conflict with those of `member`.
+    pub fn possible_conflicts(&self, member: &StackService) -> impl Iterator<Item = &Service> {
+        self.shares.candidates(Share::wanted_by(member)).into_iter().map(|at| &self.services[at])
     }
 
     pub fn of_stack(&self, stack: &str) -> impl Iterator<Item = &Service> {
@@ -55,7 +86,7 @@ impl Present {
             FileKind::Secret => &self.secrets,
             FileKind::Config => &self.configs,
         };
-        files.iter().find(|file| file.name == name)
+        files.get(files.binary_search_by_key(&name, |file| &file.name).ok()?)
     }
 
     pub fn has(&self, kind: ExternalKind, name: &str) -> bool {
@@ -63,7 +94,7 @@ impl Present {
             ExternalKind::Network => {
                 name == "default" || self.networks.iter().any(|network| network.name == name)
             }
-            ExternalKind::Volume => self.volumes.iter().any(|volume| volume.name == name),
+            ExternalKind::Volume => self.volume(name).is_some(),
             ExternalKind::File(kind) => self.file(kind, name).is_some(),
         }
     }

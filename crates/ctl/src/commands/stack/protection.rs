@@ -37,7 +37,7 @@ pub fn take_updates(stack: &mut Stack, present: &Present) -> Vec<VolumeUpdate> {
     let tasks = stack.services.iter_mut().filter_map(|member| member.spec.task.as_mut());
     let containers = tasks.filter_map(|task| task.container.as_mut());
     for mount in containers.flat_map(|container| &mut container.mounts) {
-        let known = present.volumes.iter().find(|known| known.name == mount.source && !known.plain);
+        let known = present.volume(&mount.source).filter(|known| !known.plain);
         let change = stack.protection.get(&mount.source);
         let (Some(known), Some(change), Some(described)) = (known, change, &mut mount.volume)
         else {

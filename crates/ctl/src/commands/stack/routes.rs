@@ -1,5 +1,7 @@
 //! The routes of a stack beside those that the cluster has. Values in, values out.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cluster_client::Error;
 use cluster_compose::stack::{Share, Stack, StackService, excludes, is_web_port};
 use cluster_pb::types::v1 as pb;
@@ -8,12 +10,45 @@ use super::compare::{Refusal, gone};
 use super::present::{Present, name_of, stack_of};
 use crate::commands::service::routing::{self, RoutingChange};
 
+/// Finds the shares of a list that may conflict with another share, without comparing all pairs.
+#[derive(Default)]
+pub struct ShareIndex {
+    by_host: BTreeMap<String, Vec<usize>>,
+    with_port: Vec<usize>,
+}
+
+impl ShareIndex {
+    pub fn new<'a>(shares: impl Iterator<Item = Share<'a>>) -> Self {
+        let mut index = Self::default();
+        for (position, share) in shares.enumerate() {
+            index.with_port.extend(share.port.map(|_| position));
+            for route in share.routes {
+                index.by_host.entry(route.host.clone()).or_default().push(position);
+            }
+        }
+        index
+    }
+
+    /// Returns positions in the list.
+    pub fn candidates(&self, wanted: Share<'_>) -> BTreeSet<usize> {
+        let routed: Vec<_> = match wanted.port {
+            Some(_) => self.by_host.values().collect(),
+            None => {
+                wanted.routes.iter().filter_map(|route| self.by_host.get(&route.host)).collect()
+            }
+        };
+        routed.into_iter().flatten().chain(&self.with_port).copied().collect()
+    }
+}
+
 /// Refuses routes and ports that two services of the file cannot have together.
 pub fn check(stack: &Stack) -> Result<(), Refusal> {
+    let index = ShareIndex::new(stack.services.iter().map(Share::wanted_by));
     for member in &stack.services {
         // Routes are told from the side that has them; a service may also be in its own way.
         let wanted = Share { port: None, ..Share::wanted_by(member) };
-        let others = stack.services.iter().map(|other| {
+        let others = index.candidates(wanted).into_iter().map(|position| {
+            let other = &stack.services[position];
             let held = Share::wanted_by(other);
             let routes = if other.key == member.key { &[] } else { held.routes };
             (other.spec.name.as_str(), Share { routes, ..held })
@@ -46,8 +81,12 @@ fn refuse_beside<'a>(
     hint: &str,
 ) -> Result<(), Error> {
     let others: Vec<_> = others.map(|other| (name_of(other), Share::held_by(other))).collect();
-    let mut members = stack.services.iter();
-    Ok(members.try_for_each(|it| refuse(it, Share::wanted_by(it), others.iter().copied(), hint))?)
+    let index = ShareIndex::new(others.iter().map(|(_, share)| *share));
+    for member in &stack.services {
+        let wanted = Share::wanted_by(member);
+        refuse(member, wanted, index.candidates(wanted).into_iter().map(|at| others[at]), hint)?;
+    }
+    Ok(())
 }
 
 fn refuse<'a>(

@@ -1,5 +1,6 @@
 //! Removes services of a stack in the reverse order of their dependencies, so that each can flush its last writes.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error};
@@ -25,7 +26,7 @@ pub async fn remove_services(
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let groups = stop_groups(services, depends_on);
+    let groups = stop_groups(services, name_of, depends_on);
     for (index, group) in groups.iter().enumerate() {
         for service in group {
             let request = RemoveServiceRequest { service: service.id.clone(), version: None };
@@ -39,9 +40,9 @@ pub async fn remove_services(
     Ok(())
 }
 
-fn depends_on(service: &pb::Service, other: &pb::Service) -> bool {
+fn depends_on(service: &pb::Service) -> Vec<&str> {
     let label = service.spec.as_ref().and_then(|spec| spec.labels.get(DEPENDS_ON_LABEL));
-    label.is_some_and(|names| names.split(',').any(|name| name == name_of(other)))
+    label.into_iter().flat_map(|names| names.split(',')).collect()
 }
 
 /// Waits until the tasks of these services have exited, or should have. Tasks on nodes that are down are ignored.
@@ -52,9 +53,10 @@ async fn await_exit(
 ) -> Result<(), Error> {
     let timeout = services.iter().copied().map(stop_timeout).max().unwrap_or_default();
     let nodes = client.all_nodes(false).await?;
+    let ids: BTreeSet<&String> = services.iter().map(|service| &service.id).collect();
     let is_stopping = |task: &&pb::Task| {
         !is_over(task)
-            && services.iter().any(|service| service.id == task.service_id)
+            && ids.contains(&task.service_id)
             && nodes.iter().any(|node| node.id == task.node_id && node.state == "ready")
     };
     let started = Instant::now();

@@ -273,3 +273,16 @@ fn whoever_sees_one_replica_s_data_is_told() {
         );
     }
 }
+
+#[test]
+fn diff_has_one_row_for_each_change() {
+    let mut spec = specs(WEB).remove(0);
+    let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+    container.options.get_or_insert_default().image_digest =
+        Some(format!("sha256:{}", "0".repeat(64)));
+    let text = WEB.replace("web:1", "web:2").replace("80:80", "81:80") + "    scale: 2\n";
+    let (ran, _manager) = run(with(stored(spec)), &text, &["diff"]);
+    let rows = ran.out.lines().filter(|line| line.contains("shop_web"));
+    let fields: Vec<_> = rows.filter_map(|row| row.split_whitespace().nth(3)).collect();
+    assert_eq!(fields, ["image", "ports", "replicas"], "{}{}", ran.out, ran.err);
+}

@@ -20,8 +20,9 @@ impl Left {
     /// The name of a service that is another one now. More replicas are no revision, and what the managers roll back
     /// has an earlier one.
     fn changed<'a>(&'a self, now: &[Service]) -> Option<&'a str> {
+        let now: BTreeMap<&str, &Service> = now.iter().map(|it| (name_of(it), it)).collect();
         let is_other = |(name, (id, revision)): &(&String, &(String, u32))| {
-            let now = now.iter().find(|service| name_of(service) == name.as_str());
+            let now = now.get(name.as_str());
             now.is_none_or(|now| now.id != *id || now.revision > *revision)
         };
         self.0.iter().find(is_other).map(|(name, _)| name.as_str())

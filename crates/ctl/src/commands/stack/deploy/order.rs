@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster_compose::stack::{Stack, StackService, Until};
+use cluster_compose::stack::{StackService, Until};
 use cluster_pb::control::v1::Dependency;
 use cluster_pb::control::v1::dependency::Condition;
 use cluster_pb::types::v1 as pb;
@@ -22,9 +22,9 @@ pub struct Unfinished {
 ///
 /// Also the queued services that it must not overtake: one whose port or route it takes over, and one with the same volume, since
 /// a volume belongs to the first service that mounts it.
-pub fn dependencies(
+pub fn dependencies<'a>(
     member: &StackService,
-    stack: &Stack,
+    candidates: impl Iterator<Item = &'a StackService>,
     present: &Present,
     unfinished: &BTreeMap<String, Unfinished>,
 ) -> Vec<Dependency> {
@@ -43,7 +43,7 @@ pub fn dependencies(
             since: version,
         })
     };
-    stack.services.iter().filter_map(on).collect()
+    candidates.filter_map(on).collect()
 }
 
 pub fn condition(until: Until) -> Condition {

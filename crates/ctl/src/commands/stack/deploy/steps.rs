@@ -36,6 +36,8 @@ use crate::signals::Signals;
 pub struct Deploy<'a> {
     args: &'a Args,
     stack: &'a Stack,
+    /// The position of each key in the stack's services.
+    positions: BTreeMap<&'a str, usize>,
     present: Present,
     versions: BTreeMap<(i32, String), u32>,
     client: Client,
@@ -71,6 +73,7 @@ impl<'a> Deploy<'a> {
         Ok(Self {
             args,
             stack,
+            positions: stack.services.iter().map(|member| member.key.as_str()).zip(0..).collect(),
             present,
             versions,
             client,
@@ -152,7 +155,11 @@ impl<'a> Deploy<'a> {
                     .printer
                     .say("sending the remaining services first; interrupt again to stop");
             }
-            let after = order::dependencies(member, self.stack, &self.present, &self.unfinished);
+            let keys = member.after.iter().map(|it| &it.on).chain(self.queued.keys());
+            let positions: BTreeSet<_> =
+                keys.filter_map(|key| self.positions.get(key.as_str())).collect();
+            let candidates = positions.into_iter().map(|position| &self.stack.services[*position]);
+            let after = order::dependencies(member, candidates, &self.present, &self.unfinished);
             // What others give up for it would be served by nobody while it is queued.
             let can_wait = self.client.queues_changes() && self.in_the_way_of(member).is_empty();
             if !after.is_empty() && !can_wait {

@@ -59,7 +59,7 @@ fn dependency_is_removed_after_the_tasks_of_its_dependents_have_exited() {
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert_eq!(
         *log.lock().unwrap(),
-        ["shop_migrate", "shop_app", "running", "shutdown", "shop_db"]
+        ["shop_app", "shop_migrate", "running", "shutdown", "shop_db"]
     );
 }
 

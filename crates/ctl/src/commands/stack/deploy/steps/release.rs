@@ -17,8 +17,11 @@ use crate::invocation::Invocation;
 impl Deploy<'_> {
     /// The services that are sent after this one, and are in its way until then.
     pub(super) fn in_the_way_of(&self, member: &StackService) -> Vec<pb::Service> {
-        let later = self.stack.services.iter().skip_while(|other| other.key != member.key);
-        let existing = later.filter_map(|other| self.present.service(&other.spec.name));
+        let prefix = format!("{}_", self.stack.name);
+        let position = |name: &str| self.positions.get(name.strip_prefix(&prefix)?);
+        let is_later =
+            |holder: &&pb::Service| position(name_of(holder)) > position(&member.spec.name);
+        let existing = self.present.possible_conflicts(member).filter(is_later);
         existing.filter(|holder| is_in_the_way(holder, member)).cloned().collect()
     }
 
