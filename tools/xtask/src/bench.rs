@@ -12,6 +12,7 @@ mod figures;
 mod idle;
 mod images;
 mod ingress;
+mod lists;
 mod load;
 mod measure;
 mod network;
@@ -57,8 +58,10 @@ pub struct Args {
 enum What {
     /// Measure managers with thousands of simulated workers.
     Scale(scale::Args),
-    /// Count the instructions of planning and applying: against stored figures, and at two cluster sizes.
+    /// Count the instructions of planners, lists and loops: against stored figures, and at two cluster sizes.
     Check(check::Args),
+    /// Measure lists, deploys and an idle leader with thousands of services.
+    Lists(lists::Args),
     /// Measure loading and pulling images beside Docker.
     Images(images::Args),
     /// Measure traffic between tasks, published ports and names, beside Docker and HAProxy.
@@ -75,6 +78,7 @@ pub fn run(args: &Args) -> Result<()> {
     match &args.what {
         Some(What::Scale(args)) => scale::run(args),
         Some(What::Check(args)) => check::run(args),
+        Some(What::Lists(args)) => lists::run(args),
         Some(What::Images(args)) => images::run(args),
         Some(What::Network(args)) => network::run(args),
         Some(What::Ingress(args)) => ingress::run(args),

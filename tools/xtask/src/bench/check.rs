@@ -1,7 +1,10 @@
-//! `cargo xtask bench check`: instructions that planning and applying take, against stored figures, and
+//! `cargo xtask bench check`: instructions that planners, lists and loops take, against stored figures, and
 //! against the same work in a cluster of a tenth of the size: cost must follow the change, not the cluster.
 //!
 //! Instructions, not seconds: the same build counts the same on a busy machine. valgrind counts.
+
+mod commands;
+mod manager;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -39,6 +42,12 @@ const LARGE: u64 = 10;
 /// The same work may cost this many times as much in the large cluster, whose trees are deeper. A look at all
 /// nodes or tasks would cost ten times as much.
 const GROWTH_MAX: f64 = 2.0;
+/// The numbers of services at which a manager and `clusterctl` are counted.
+const SERVICES: [u64; 2] = [30, 300];
+/// Ten times the objects may cost them this many times the work.
+const TENFOLD_MAX: f64 = 12.0;
+const PROGRAMS: [&str; 4] =
+    ["cluster-counts", "cluster-manager-counts", "cluster-manager", "clusterctl"];
 /// A loss beyond this fails.
 const LOSS_MAX_PERCENT: f64 = 10.0;
 const STORED: &str = "tools/bench/instructions.json";
@@ -57,20 +66,32 @@ pub struct Args {
     /// Store what is counted now.
     #[arg(long)]
     update: bool,
-    /// Count in this program, cluster-counts, instead of building it.
-    #[arg(long, value_name = "PATH")]
-    program: Option<PathBuf>,
+    /// Use the programs in this folder instead of building them.
+    #[arg(long)]
+    bin_dir: Option<PathBuf>,
 }
 
 pub fn run(args: &Args) -> Result<()> {
     setup::ensure(&[setup::VALGRIND])?;
     let metadata = cargo::metadata()?;
     // Built like the simulation, not as a release, so that the suite `sim` compiles the planners only once.
-    let build = || cargo::optimised_program("cluster-counts");
-    let program = args.program.clone().map_or_else(build, Ok)?;
-    let now = Figures { compiler: compiler()?, instructions: count_all(&program, LARGE)? };
+    let bin_dir = match &args.bin_dir {
+        Some(folder) => folder.canonicalize().context("opening --bin-dir")?,
+        None => {
+            cargo::run(cargo::build_optimised()?.args(PROGRAMS.map(|it| format!("--bin={it}"))))?;
+            metadata.target_directory.join("debug")
+        }
+    };
+    let program = bin_dir.join("cluster-counts");
+    let mut now = Figures { compiler: compiler()?, instructions: count_all(&program, LARGE)? };
     // A ratio does not depend on the compiler, and --update does not excuse it.
-    let steep = too_steep(&count_all(&program, SMALL)?, &now.instructions);
+    let mut steep = too_steep(&count_all(&program, SMALL)?, &now.instructions);
+    let [few, many] = SERVICES;
+    let (small, large) = (manager::count(&bin_dir, few)?, manager::count(&bin_dir, many)?);
+    steep.extend(superlinear(&small, &large));
+    now.instructions.extend(large);
+    // These counts depend a little on the timing of a real connection, so they are not stored.
+    steep.extend(superlinear(&commands::count(&bin_dir, few)?, &commands::count(&bin_dir, many)?));
     ensure!(steep.is_empty(), "{}", steep.join("; "));
     let path = metadata.workspace_root.join(STORED);
     if args.update {
@@ -100,7 +121,10 @@ fn count_all(program: &Path, size: u64) -> Result<Counts> {
     for case in CASES.iter().flat_map(|(case, base, _)| [case, base]) {
         if !whole.contains_key(*case) {
             eprintln!("counting {case} at size {size}");
-            whole.insert(*case, count(program, case, size)?);
+            whole.insert(
+                *case,
+                instructions(cachegrind(program).args([case, &*size.to_string()]), case)?,
+            );
         }
     }
     let own = |(case, base, _): &(&str, &str, Work)| {
@@ -109,20 +133,28 @@ fn count_all(program: &Path, size: u64) -> Result<Counts> {
     Ok(CASES.iter().map(own).collect())
 }
 
-fn count(program: &Path, case: &str, size: u64) -> Result<u64> {
-    let output = Command::new("valgrind")
+fn cachegrind(program: &Path) -> Command {
+    let mut command = Command::new("valgrind");
+    command
         .args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"])
-        .arg(program)
-        .args([case, &size.to_string()])
-        .output()
-        .context("running valgrind")?;
+        .arg(program);
+    command
+}
+
+fn instructions(cachegrind: &mut Command, case: &str) -> Result<u64> {
+    let output = cachegrind.output().context("running valgrind")?;
     let text = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{case} failed under valgrind: {}", text.trim());
-    let line =
-        text.lines().find_map(|line| line.split_once("I   refs:").or(line.split_once("I refs:")));
-    let digits: String =
-        line.map_or("", |(_, count)| count).chars().filter(char::is_ascii_digit).collect();
-    digits.parse().with_context(|| format!("valgrind printed no count for {case}: {}", text.trim()))
+    let total = totals(&text).last();
+    total.with_context(|| format!("valgrind printed no count for {case}: {}", text.trim()))
+}
+
+/// The instruction counts in cachegrind's output, one for each process that exited.
+fn totals(output: &str) -> impl Iterator<Item = u64> {
+    output.lines().filter_map(|line| {
+        let (_, count) = line.split_once("I   refs:").or(line.split_once("I refs:"))?;
+        count.trim().replace(',', "").parse().ok()
+    })
 }
 
 fn read(path: &Path) -> Result<Figures> {
@@ -149,9 +181,22 @@ fn too_steep(small: &Counts, large: &Counts) -> Vec<String> {
             Work::Linear => LARGE / SMALL,
         };
         let growth = large[*case] as f64 / (small[*case] * more_work).max(1) as f64;
-        println!("{case:14} {growth:.2} times the cost for the same work in the large cluster");
+        println!("{case:18} {growth:.2} times the cost for the same work in the large cluster");
         if growth > GROWTH_MAX {
             steep.push(format!("{case} costs {growth:.1} times as much in the large cluster"));
+        }
+    }
+    steep
+}
+
+/// Prints the cost of ten times the objects in each case, and returns the cases in which it is too high.
+fn superlinear(small: &Counts, large: &Counts) -> Vec<String> {
+    let mut steep = Vec::new();
+    for (case, count) in large {
+        let growth = *count as f64 / small[case].max(1) as f64;
+        println!("{case:18} {growth:5.2} times the cost for ten times the objects");
+        if growth > TENFOLD_MAX {
+            steep.push(format!("{case} costs {growth:.1} times as much for ten times the objects"));
         }
     }
     steep
@@ -165,7 +210,7 @@ fn compare(stored: &Figures, now: &Figures) -> Result<Vec<String>> {
             bail!("{STORED} has no figure for {case}; store one with --update");
         };
         let change = *count as f64 / (*before).max(1) as f64 * 100.0 - 100.0;
-        println!("{case:14} {count:>14} instructions, {change:+.1} %");
+        println!("{case:18} {count:>14} instructions, {change:+.1} %");
         if change > LOSS_MAX_PERCENT {
             lost.push(format!("{case} takes {change:.1} % more instructions than stored"));
         }
@@ -188,6 +233,13 @@ mod tests {
         assert!(with("one", 1900).is_empty() && with("place", 19_000).is_empty());
         assert_eq!(with("one", 10_000), ["one costs 10.0 times as much in the large cluster"]);
         assert_eq!(with("place", 30_000), ["place costs 3.0 times as much in the large cluster"]);
+    }
+
+    #[test]
+    fn ten_times_the_objects_may_cost_twelve_times_the_work() {
+        let counts = |count| Counts::from([("ListFiles".to_owned(), count)]);
+        assert!(superlinear(&counts(100), &counts(1200)).is_empty());
+        assert_eq!(superlinear(&counts(100), &counts(1210)).len(), 1);
     }
 
     #[test]

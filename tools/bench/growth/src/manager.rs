@@ -1,0 +1,139 @@
+//! Runs a real manager for `cargo xtask bench check`, which counts the instructions of its lists, writes and loops.
+//!
+//! The manager has one thread, the simulation's clock and randomness, and connections in memory, so counts are repeatable.
+//! Cachegrind prints the count so far at each call of [`end_case`], and the line printed there names it.
+
+#[path = "manager/cluster.rs"]
+mod cluster;
+#[path = "manager/loopback.rs"]
+mod loopback;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use cluster_pb::control::v1 as pb;
+use cluster_pb::types::v1::FileKind;
+use cluster_sim::os;
+use nix::sys::wait::waitpid;
+use nix::unistd::{ForkResult, fork};
+use tokio::time::sleep;
+
+use cluster::{Cluster, FIRST_NODES};
+
+/// The longest period of a loop that visits all objects.
+const IDLE: Duration = Duration::from_secs(60);
+
+fn main() -> Result<()> {
+    let services = std::env::args().nth(1).and_then(|count| count.parse().ok());
+    let services = services.context("usage: cluster-manager-counts SERVICES")?;
+    let directory = tempfile::tempdir()?;
+    cluster_planner::checks::leave_out();
+    os::simulate(1);
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    let cases =
+        Box::pin(async { run(Box::pin(Cluster::start(directory.path())).await?, services).await });
+    os::turn(0, || runtime.block_on(cases))
+}
+
+/// Cachegrind reports only when a process exits, so this forks a child, which inherits the count and exits at once.
+/// Callgrind could report at a function call, but it is many times slower on this program.
+#[expect(unsafe_code, reason = "there is no safe way to fork")]
+fn end_case(name: &str) {
+    println!("{name}");
+    // SAFETY: The child only calls `_exit`, which is async-signal-safe.
+    match unsafe { fork() }.expect("failed to fork") {
+        // SAFETY: `_exit` has no preconditions.
+        ForkResult::Child => unsafe { nix::libc::_exit(0) },
+        ForkResult::Parent { child } => waitpid(child, None).expect("failed to wait for the child"),
+    };
+}
+
+async fn run(mut cluster: Cluster, services: u64) -> Result<()> {
+    end_case("setup");
+    sleep(IDLE).await;
+    end_case("empty-leader");
+    cluster.add_nodes_and_settings(0..FIRST_NODES).await?;
+    end_case("setup");
+    for number in 0..services {
+        cluster.create_files(number).await?;
+    }
+    end_case("CreateFile");
+    for number in 0..services {
+        cluster.create_service(number, None).await?;
+    }
+    end_case("CreateService");
+    for number in 0..services {
+        let request = pb::UpdateFileRequest {
+            kind: FileKind::Secret.into(),
+            name: cluster::name(number),
+            content: b"rotated".into(),
+            keep_services: true,
+        };
+        cluster.control.update_file(request).await?;
+    }
+    end_case("UpdateFile");
+    cluster.run_tasks(services).await?;
+    cluster.add_nodes_and_settings(FIRST_NODES..services / 10).await?;
+    for number in 0..services / 10 {
+        cluster.create_service(services + number, Some(number)).await?;
+    }
+    sleep(Duration::from_secs(1)).await;
+    end_case("setup");
+    sleep(IDLE).await;
+    end_case("leader-loops");
+    lists(&mut cluster, usize::try_from(services)?).await?;
+    // Like `stack rm`, this empties the queue first.
+    for service in (services..services + services / 10).map(cluster::name) {
+        cluster.control.remove_service(pb::RemoveServiceRequest { service, version: None }).await?;
+    }
+    end_case("setup");
+    for number in 0..services {
+        let request = pb::RemoveServiceRequest { service: cluster::name(number), version: None };
+        cluster.control.remove_service(request).await?;
+    }
+    end_case("RemoveService");
+    Ok(())
+}
+
+async fn lists(cluster: &mut Cluster, services: usize) -> Result<()> {
+    // A list that came back empty would pass at any size, so each has a least length.
+    macro_rules! count {
+        ($case:literal, $rpc:ident($request:expr).$list:ident >= $least:expr) => {
+            let length = cluster.control.$rpc($request).await.context($case)?.get_ref().$list.len();
+            ensure!(length >= $least, "{} returned only {length} objects", $case);
+            end_case($case);
+        };
+    }
+    let (tenth, page) = (services / 10, services.min(1000));
+    let files = |kind: FileKind| pb::ListFilesRequest { kind: kind.into(), stale: false };
+    let volumes = pb::ListVolumesRequest { measured: true, ..Default::default() };
+    let revisions = pb::ListRevisionsRequest { service: cluster::name(0), stale: false };
+    count!("ListServices", list_services(pb::ListServicesRequest::default()).services >= page);
+    count!("ListTasks", list_tasks(pb::ListTasksRequest::default()).tasks >= page);
+    count!("ListRoutes", list_routes(pb::ListRoutesRequest::default()).routes >= page);
+    count!("ListFiles", list_files(files(FileKind::Secret)).files >= services);
+    count!("ListFiles-configs", list_files(files(FileKind::Config)).files >= services);
+    count!("ListVolumes", list_volumes(volumes).volumes >= services);
+    count!("ListNodes", list_nodes(pb::ListNodesRequest::default()).nodes >= tenth);
+    count!("ListImages", list_images(pb::ListImagesRequest::default()).nodes >= tenth);
+    count!("ListNetworks", list_networks(pb::ListNetworksRequest::default()).networks >= tenth);
+    count!(
+        "ListQueuedChanges",
+        list_queued_changes(pb::ListQueuedChangesRequest::default()).changes >= tenth
+    );
+    count!("ListLogins", list_logins(pb::ListLoginsRequest::default()).logins >= tenth);
+    count!("ListUsers", list_users(pb::ListUsersRequest::default()).users >= tenth);
+    count!("ListLogTargets", list_log_targets(pb::ListLogTargetsRequest::default()).targets >= 1);
+    count!("ListAlerts", list_alerts(pb::ListAlertsRequest::default()).targets >= 1);
+    count!("ListRevisions", list_revisions(revisions).revisions >= 1);
+    count!("ListManagers", list_managers(pb::ListManagersRequest::default()).managers >= 1);
+    count!("GetCluster", get_cluster(pb::GetClusterRequest::default()).managers >= 1);
+    count!("GetUsage", get_usage(pb::GetUsageRequest::default()).services >= services);
+    cluster.control.list_warnings(pb::ListWarningsRequest::default()).await?;
+    end_case("ListWarnings");
+    let metrics = cluster_manager::metrics::render(cluster.manager.context()).await;
+    ensure!(metrics.lines().count() > services, "the metrics lack the services");
+    end_case("metrics");
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! `cargo xtask bench lists`: the cost of lists, deploys and an idle leader in a cluster with many services.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use cluster_lab::LabOptions;
+
+use super::idle::{TICKS_PER_SECOND, ticks};
+use super::network;
+use crate::cluster::{Cluster, Speed};
+use crate::{interrupt, setup};
+
+const NAME: &str = "bench-lists";
+const RUNS: u32 = 10;
+/// The leader still issues certificates after a deploy has returned.
+const SETTLE: Duration = Duration::from_secs(15);
+pub(super) const LISTS: [&str; 7] =
+    ["service ls", "secret ls", "volume ls", "route ls", "network ls", "stack ls", "cluster info"];
+pub(super) const DEPLOY: &str = "stack deploy --detach --resolve-image=never";
+
+#[derive(clap::Args)]
+pub(super) struct Args {
+    /// Use the programs in this folder instead of building them.
+    #[arg(long)]
+    bin_dir: Option<PathBuf>,
+    /// The number of services. Each has no replicas, a route, a secret and a volume.
+    #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u64).range(1..=5000))]
+    services: u64,
+    /// How long the idle leader is measured, with and without an alert target.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    seconds: u64,
+}
+
+pub(super) fn run(args: &Args) -> Result<()> {
+    setup::ensure(&[setup::LAB])?;
+    let bin_dir = Cluster::build(args.bin_dir.as_deref(), Speed::OfRunning)?;
+    let options = LabOptions { managers: 1, workers: 1, ..LabOptions::new(NAME, bin_dir) };
+    interrupt::remove_labs(&[NAME])?;
+    network::with(&options, |cluster| measure(cluster, args))
+}
+
+/// Writes the Compose file of the stack `many`, and returns its path.
+pub(super) fn write_stack(directory: &Path, count: u64) -> Result<PathBuf> {
+    let [mut services, mut secrets, mut volumes] = [const { String::new() }; 3];
+    for name in (0..count).map(|number| format!("app{number:04}")) {
+        services += &format!(
+            "  {name}: {{image: 'web:1', deploy: {{replicas: 0}}, secrets: [{name}], volumes: ['{name}:/data'], \
+             x-routes: ['{name}.test,port=80,tls=internal']}}\n"
+        );
+        secrets += &format!("  {name}: {{file: secret}}\n");
+        volumes += &format!("  {name}: {{}}\n");
+    }
+    let path = directory.join("compose.yaml");
+    let text = format!("name: many\nservices:\n{services}secrets:\n{secrets}volumes:\n{volumes}");
+    fs::write(directory.join("secret"), "content").context("writing the secret")?;
+    fs::write(&path, text).context("writing the Compose file")?;
+    Ok(path)
+}
+
+fn measure(cluster: &Cluster, args: &Args) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let file = write_stack(directory.path(), args.services)?.display().to_string();
+    let processes = cluster.lab.processes("manager-1")?;
+    let manager =
+        processes.iter().find(|it| it.name == "cluster-manager").context("no manager runs")?;
+    let cpu_seconds = || {
+        anyhow::Ok(ticks(manager.pid).context("the manager has exited")? as f64 / TICKS_PER_SECOND)
+    };
+    let time = |command: &str, flags: &[&str], runs: u32| {
+        let words: Vec<&str> = command.split(' ').chain(flags.iter().copied()).collect();
+        let (started, before) = (Instant::now(), cpu_seconds()?);
+        (0..runs).try_for_each(|_| cluster.ctl(&words).map(drop))?;
+        let (elapsed, cpu) =
+            (started.elapsed() / runs, (cpu_seconds()? - before) / f64::from(runs));
+        println!("| `{command}` | {} ms | {:.0} ms |", elapsed.as_millis(), cpu * 1000.0);
+        anyhow::Ok(())
+    };
+    let idle = |label: &str| {
+        thread::sleep(SETTLE);
+        let (started, before) = (Instant::now(), cpu_seconds()?);
+        thread::sleep(Duration::from_secs(args.seconds));
+        let percent = 100.0 * (cpu_seconds()? - before) / started.elapsed().as_secs_f64();
+        println!("| idle leader {label} an alert target | | {percent:.1} % of a core |");
+        anyhow::Ok(())
+    };
+    println!("| {} services | elapsed | CPU of the manager |\n| --- | --- | --- |", args.services);
+    time(DEPLOY, &["-c", &file], 1)?;
+    idle("without")?;
+    time("stack diff", &["-c", &file], RUNS)?;
+    LISTS.iter().try_for_each(|list| time(list, &[], RUNS))?;
+    // This is the loopback address of the manager's own namespace in the lab.
+    cluster.ctl(&["alert", "create", "bench", "--webhook", "http://127.0.0.1:9"])?;
+    idle("with")
+}
