@@ -2,33 +2,35 @@
 
 mod activity;
 mod handshake;
+mod http2;
 pub mod proxy_header;
+mod refusal;
 mod stream;
 mod tunnel;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use futures::FutureExt;
-use http::HeaderValue;
-use hyper::server::conn::{http1, http2};
+use http::{HeaderValue, StatusCode};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::activity::{Activity, Overdue};
+pub use self::http2::{Http2Body, Responder};
 use self::stream::Watched;
 pub use self::tunnel::Tunnel;
 use crate::ingress::Shared;
-use crate::limits::{
-    BUFFER_BYTES, HEAD_BYTES, HTTP2_CLIENT_WINDOW, HTTP2_STREAM_WINDOW, HTTP2_STREAMS,
-};
+use crate::limits::{BUFFER_BYTES, HEAD_BYTES};
+use crate::request::RequestBody;
 use crate::tls::Identity;
 use crate::{Connection, Scheme, lock, request};
 
@@ -42,6 +44,10 @@ pub struct Client {
     pub peer: SocketAddr,
     /// The peer's address, as headers and the log have it.
     pub peer_text: HeaderValue,
+    /// The real source address, if `peer` is this node's address in place of that of its tasks.
+    pub replaced_address: Option<IpAddr>,
+    /// The name in the TLS handshake, or empty.
+    pub server_name: String,
     /// None in plain HTTP.
     pub identity: Option<Arc<Identity>>,
     pub activity: Activity,
@@ -56,13 +62,15 @@ pub async fn serve(shared: Arc<Shared>, socket: TcpStream, scheme: Scheme) {
     let client = Arc::new(Client {
         peer: opened.peer,
         peer_text: request::headers::address_value(opened.peer.ip()),
+        replaced_address: opened.replaced_address,
+        server_name: opened.server_name,
         identity: opened.identity,
         activity: Activity::new(),
         tunnel: Mutex::default(),
         shared,
     });
     if opened.is_http2 {
-        Box::pin(serve_http2(&client, opened.stream)).await;
+        Box::pin(http2::serve(&client, opened.stream)).await;
     } else if let Some((stream, unread)) = Box::pin(serve_http1(&client, opened.stream)).await {
         let tunnel = lock(&client.tunnel).take();
         match tunnel {
@@ -80,8 +88,10 @@ async fn serve_http1(
     client: &Arc<Client>,
     stream: Box<dyn Connection>,
 ) -> Option<(Box<dyn Connection>, bytes::Bytes)> {
-    let service =
-        service_fn(|request| Box::pin(request::handle(client, request).map(Ok::<_, Infallible>)));
+    let service = service_fn(|request| {
+        let response = request::handle(client, request.map(RequestBody::Http1));
+        Box::pin(response.map(Ok::<_, Infallible>))
+    });
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_header_size(HEAD_BYTES)
@@ -99,47 +109,29 @@ async fn serve_http1(
     if has_begun {
         client.activity.leave_unread();
     }
-    let mut stream = parts.io.into_inner().into_inner();
+    let watched = parts.io.into_inner();
+    let owes_error_page = watched.has_discarded_error_response;
+    let (mut stream, head) = watched.into_parts();
+    let linger = client.shared.limits.linger;
     match end {
         Ok(Ok(())) => {}
-        Ok(Err(error)) if error.is_parse() => client.activity.leave_unread(),
+        Ok(Err(error)) if error.is_parse() => {
+            client.activity.leave_unread();
+            refusal::log(client, &head, refusal::status(&error), refusal::BAD_REQUEST);
+            if owes_error_page {
+                let response = refusal::response(&error, &head);
+                timeout(linger, stream.write_all(response.as_bytes())).await.ok()?.ok()?;
+            }
+        }
         // An orderly close could make a response that broke off look whole.
         Ok(Err(_)) | Err(Overdue::Stalled) => return None,
         Err(Overdue::Head) if has_begun => {
-            timeout(client.shared.limits.linger, stream.write_all(TOO_SLOW)).await.ok()?.ok()?;
+            refusal::log(client, &head, StatusCode::REQUEST_TIMEOUT, "client-silent");
+            timeout(linger, stream.write_all(TOO_SLOW)).await.ok()?.ok()?;
         }
         Err(Overdue::Head | Overdue::Idle) => {}
     }
     Some((stream, parts.read_buf))
-}
-
-async fn serve_http2(client: &Arc<Client>, mut stream: Box<dyn Connection>) {
-    let service = service_fn(|request| request::handle(client, request).map(Ok::<_, Infallible>));
-    let mut connection = http2::Builder::new(TokioExecutor::new())
-        .max_concurrent_streams(HTTP2_STREAMS)
-        .initial_stream_window_size(HTTP2_STREAM_WINDOW)
-        // Room for more than one stream, or an upload that its task does not read would stop all others.
-        .initial_connection_window_size(HTTP2_CLIENT_WINDOW)
-        // A page that is left cancels all its requests at once. Beyond this h2 ends the connection.
-        .max_pending_accept_reset_streams(HTTP2_STREAMS as usize)
-        .max_header_list_size(HEAD_BYTES as u32)
-        .max_send_buf_size(BUFFER_BYTES)
-        .serve_connection(TokioIo::new(&mut stream), service);
-    let end = watch(client, Pin::new(&mut connection), |it| it.graceful_shutdown()).await;
-    if matches!(end, Err(Overdue::Head | Overdue::Idle)) {
-        // GOAWAY tells the client that a request which crosses our close was not looked at.
-        Pin::new(&mut connection).graceful_shutdown();
-        let farewell = timeout(client.shared.limits.linger, &mut connection).await;
-        if farewell.is_err() && client.activity.is_busy() {
-            let _ = watch(client, Pin::new(&mut connection), |_| {}).await;
-        }
-    }
-    drop(connection);
-    if matches!(end, Ok(Ok(())) | Err(Overdue::Idle)) {
-        // A client that is still reading sends window updates.
-        client.activity.leave_unread();
-        close(client, stream).await;
-    }
 }
 
 /// Runs a connection until it ends or the client is overdue. One timer serves all its requests: that is set anew only

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,6 +13,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::counters::{RouteRequests, StatusCounters};
 use crate::limits::Limits;
 use crate::memory::{self, Admission, MemoryLimit};
 use crate::request::Logins;
@@ -35,6 +37,9 @@ pub struct Options {
     pub access_log: Option<PathBuf>,
     /// Above 80 % of it, new connections stay in the listener's queue.
     pub memory: Option<MemoryLimit>,
+    /// The source address of connections from this node's own tasks. Other nodes see this node's address instead, so it
+    /// is replaced with the address that the task called.
+    pub local_tasks_address: Option<IpAddr>,
 }
 
 #[derive(Clone)]
@@ -51,6 +56,11 @@ pub struct Shared {
     /// One permit for each request that waits for a task.
     pub waiting: Arc<Semaphore>,
     pub compressors: Arc<Semaphore>,
+    /// One permit for each byte of [`memory::upload_budget`].
+    pub upload_budget: Arc<Semaphore>,
+    /// Counts the requests that matched no route.
+    pub unrouted: StatusCounters,
+    pub local_tasks_address: Option<IpAddr>,
     pub retiring: CancellationToken,
     /// The token's state, without its lock.
     is_retiring: AtomicBool,
@@ -66,6 +76,14 @@ pub struct Shared {
 impl Shared {
     pub fn table(&self) -> Arc<Table> {
         lock(&self.table).clone()
+    }
+
+    /// Whether there is enough memory for more connections and streams.
+    pub fn has_room(&self) -> bool {
+        self.admission.as_ref().is_none_or(|admission| {
+            let listeners = self.listeners.load(Ordering::Relaxed);
+            lock(admission).has_room(self.running.len().saturating_sub(listeners))
+        })
     }
 
     pub fn is_retiring(&self) -> bool {
@@ -92,6 +110,9 @@ impl Ingress {
             logins: Logins::default(),
             waiting: Arc::new(Semaphore::new(limits.waiting_requests)),
             compressors: Arc::new(Semaphore::new(reply::COMPRESSORS)),
+            upload_budget: Arc::new(Semaphore::new(memory::upload_budget(options.memory.as_ref()))),
+            unrouted: StatusCounters::default(),
+            local_tasks_address: options.local_tasks_address,
             retiring: CancellationToken::new(),
             is_retiring: AtomicBool::new(false),
             table: Mutex::default(),
@@ -152,10 +173,19 @@ impl Ingress {
         self.0.table().under_way()
     }
 
+    /// The finished requests of each current route that had any, in a stable order.
+    pub fn route_requests(&self) -> Vec<RouteRequests> {
+        let table = self.0.table();
+        let routed = table.entries().filter_map(|entry| {
+            entry.requests.report(&entry.service_name, &entry.route.host, &entry.route.path)
+        });
+        self.0.unrouted.report("", "", "").into_iter().chain(routed).collect()
+    }
+
     async fn accept(&self, listener: &TcpListener, scheme: Scheme) {
         let mut has_warned = false;
         loop {
-            while !self.has_room() {
+            while !self.0.has_room() {
                 tokio::time::sleep(memory::PERIOD).await;
             }
             match listener.accept().await {
@@ -170,13 +200,6 @@ impl Ingress {
                 }
             }
         }
-    }
-
-    fn has_room(&self) -> bool {
-        self.0.admission.as_ref().is_none_or(|admission| {
-            let listeners = self.0.listeners.load(Ordering::Relaxed);
-            lock(admission).has_room(self.0.running.len().saturating_sub(listeners))
-        })
     }
 
     fn start(&self, socket: TcpStream, scheme: Scheme) {

@@ -10,6 +10,7 @@ pub mod access_log;
 mod backends;
 mod client;
 mod config;
+mod counters;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod ingress;
@@ -25,6 +26,7 @@ mod tls;
 
 pub use backends::{Backends, Connection, Deploy, DeployOutcome};
 pub use config::{Certificate, Config, Protocol, Route, Service, Task, Tls};
+pub use counters::RouteRequests;
 pub use ingress::{Ingress, Options, Scheme};
 pub use memory::MemoryLimit;
 

@@ -9,8 +9,7 @@ pub const HEAD_FIELDS: usize = 100;
 pub const BUFFER_BYTES: usize = 128 * 1024;
 pub const HTTP2_STREAMS: u32 = 100;
 pub const HTTP2_STREAM_WINDOW: u32 = 256 * 1024;
-/// Of a client's connection. h2 also derives from it how many small frames may wait, and ends the connection beyond
-/// that: at this size a stream can fill its window with messages of 16 bytes.
+/// The largest window of a client's connection.
 pub const HTTP2_CLIENT_WINDOW: u32 = 32 * HTTP2_STREAM_WINDOW;
 
 /// A value, so that tests need not wait for minutes.
@@ -31,7 +30,10 @@ pub struct Limits {
     pub wait: Duration,
     /// Requests wait only for a service that had a task so recently.
     pub recently: Duration,
+    /// For all services together. One service gets at most half of the places that the others leave free.
     pub waiting_requests: usize,
+    /// How long a task has to answer `Expect: 100-continue` before the body is sent anyway.
+    pub expect_continue: Duration,
     /// How long we go on reading from a client that still sends after our last response.
     pub linger: Duration,
 }
@@ -48,7 +50,8 @@ impl Default for Limits {
             connect: Duration::from_secs(2),
             wait: Duration::from_secs(10),
             recently: Duration::from_secs(60),
-            waiting_requests: 1000,
+            waiting_requests: 2000,
+            expect_continue: Duration::from_millis(250),
             linger: Duration::from_secs(5),
         }
     }

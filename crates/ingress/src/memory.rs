@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 /// How long one look at the cgroup's files holds.
 pub const PERIOD: Duration = Duration::from_millis(100);
+const UPLOAD_BUDGET_MAX: u64 = 256 << 20;
 
 /// The cgroup whose limit the process must stay below.
 #[derive(Clone, Debug)]
@@ -34,12 +35,6 @@ impl MemoryLimit {
 
     /// None without a limit.
     fn is_nearly_reached(&self) -> Option<bool> {
-        let read = |file: &File| {
-            let mut text = [0; 4096];
-            let length = file.read_at(&mut text, 0).ok()?;
-            String::from_utf8(text[..length].to_vec()).ok()
-        };
-        let number = |file| read(file)?.trim().parse::<u64>().ok();
         let threshold = number(&self.limit)? / 5 * 4;
         let used = number(&self.usage)?;
         if used <= threshold {
@@ -54,6 +49,22 @@ impl MemoryLimit {
             .sum();
         Some(used.saturating_sub(cache) > threshold)
     }
+}
+
+/// The bytes by which the windows of all HTTP/2 clients together may exceed their default size.
+pub fn upload_budget(limit: Option<&MemoryLimit>) -> usize {
+    let limit = limit.and_then(|limit| number(&limit.limit)).unwrap_or(u64::MAX);
+    (limit / 4).min(UPLOAD_BUDGET_MAX) as usize
+}
+
+fn read(file: &File) -> Option<String> {
+    let mut text = [0; 4096];
+    let length = file.read_at(&mut text, 0).ok()?;
+    String::from_utf8(text[..length].to_vec()).ok()
+}
+
+fn number(file: &File) -> Option<u64> {
+    read(file)?.trim().parse().ok()
 }
 
 pub struct Admission {

@@ -1,7 +1,9 @@
 //! Decides what becomes of a request: a page of ours, or a task's response.
 
 mod auth;
+mod body;
 mod forward;
+pub mod header_case;
 pub mod headers;
 pub mod hook;
 pub mod host;
@@ -11,10 +13,10 @@ use std::sync::Arc;
 
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
-use hyper::body::{Body, Incoming};
 
 use self::auth::Login;
 pub use self::auth::Logins;
+pub use self::body::RequestBody;
 use self::headers::Visitor;
 use self::path::Path;
 use crate::client::Client;
@@ -38,7 +40,7 @@ struct Admitted {
 /// The request counts for its connection from this call on, not from the first poll.
 pub fn handle(
     client: &Arc<Client>,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
 ) -> impl Future<Output = Response<Reply>> + Send + use<> {
     let (mut head, body) = request.into_parts();
     let mut record = Record::begin(client.clone(), &head);
@@ -50,7 +52,7 @@ pub fn handle(
         let outcome = match admit(&client, &head, &body, &mut record).await {
             Ok(admitted) => forward::forward(&admitted, &mut head, body, &mut record).await,
             Err(page) => {
-                Upload::discard(body, head.version, &client);
+                Upload::discard(body, &client);
                 Err(page)
             }
         };
@@ -73,7 +75,7 @@ pub fn handle(
 async fn admit(
     client: &Client,
     head: &Parts,
-    body: &Incoming,
+    body: &RequestBody,
     record: &mut Record,
 ) -> Result<Admitted, Page> {
     let table = client.shared.table();
@@ -115,7 +117,8 @@ async fn admit(
         table.identity(host).is_some_and(|it| it.server_config(&client.shared.tls).is_some())
     };
     if route.tls == Tls::Required && !visitor.is_secure {
-        if token.is_some() {
+        // Another token may belong to the task's own ACME client. CAs follow the redirect to HTTPS.
+        if token.is_some() && !has_certificate(&host.name) {
             return Err(Page::no_challenge());
         } else if route.redirect.is_none() {
             return Err(if has_certificate(&host.name) {
@@ -137,7 +140,7 @@ async fn admit(
         let path = if route.strip { path.without(&entry.prefix) } else { head.uri.path() };
         return Err(Page::redirect(is_https, target, path, head.uri.query()));
     }
-    if let Some(most) = route.max_body_bytes.filter(|most| body.size_hint().lower() > *most) {
+    if let Some(most) = route.max_body_bytes.filter(|most| body.length() > Some(*most)) {
         return Err(Page::too_large(most));
     }
     let port = host.port;
@@ -145,7 +148,7 @@ async fn admit(
 }
 
 /// What hyper lets through, though two readers could disagree on it.
-fn check_form(head: &Parts, body: &Incoming) -> Result<(), Page> {
+fn check_form(head: &Parts, body: &RequestBody) -> Result<(), Page> {
     if head.method == Method::CONNECT {
         let page = Page::bad_request("This is no forward proxy: it does not take CONNECT.");
         return Err(page.with_status(StatusCode::NOT_IMPLEMENTED));
@@ -235,7 +238,10 @@ async fn pass(
 }
 
 fn is_allowed(route: &Route, visitor: Visitor) -> bool {
-    route.allow.is_empty() || table::contains(&route.allow, visitor.address)
+    let is_listed = |address| table::contains(&route.allow, address);
+    route.allow.is_empty()
+        || is_listed(visitor.address)
+        || visitor.replaced_address.is_some_and(is_listed)
 }
 
 /// Whether the host is ours and cannot be reached by HTTPS. Behind a proxy we cannot know.

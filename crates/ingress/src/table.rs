@@ -10,6 +10,7 @@ use std::sync::Arc;
 use http::{HeaderName, HeaderValue};
 use ipnet::IpNet;
 
+use crate::counters::StatusCounters;
 use crate::request::path;
 use crate::task::Balancer;
 use crate::tls::Identity;
@@ -37,6 +38,7 @@ pub struct Entry {
     pub route: Route,
     pub service_name: String,
     pub balancer: Arc<Balancer>,
+    pub requests: Arc<StatusCounters>,
     pub prefix: path::Prefix,
     pub request_headers: Vec<OwnHeader>,
     pub response_headers: Vec<OwnHeader>,
@@ -67,8 +69,7 @@ impl Table {
                 }
                 _ => {
                     has_same_routes = false;
-                    let balancer = old.map(|(served, _)| served.balancer.clone());
-                    Served::new(balancer.unwrap_or_else(|| Balancer::new(id)), service)
+                    Served::new(id, service, old.map(|(served, _)| served))
                 }
             };
             services.insert(id.clone(), served);
@@ -97,6 +98,12 @@ impl Table {
     pub fn under_way(&self) -> BTreeMap<String, u32> {
         let counts = self.services.iter().map(|(id, served)| (id, served.balancer.under_way()));
         counts.filter(|(_, count)| *count > 0).map(|(id, count)| (id.clone(), count)).collect()
+    }
+
+    /// All routes, in the order of their services' ids.
+    pub fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
+        let services = self.config.services.keys().filter_map(|id| self.services.get(id));
+        services.flat_map(|served| served.entries.iter())
     }
 
     /// The routes of the best name for `host`, the longest path first. A worse name never fills their gaps.
@@ -153,13 +160,18 @@ fn index_routes(
 }
 
 impl Served {
-    fn new(balancer: Arc<Balancer>, service: &Service) -> Self {
+    fn new(id: &str, service: &Service, old: Option<&Self>) -> Self {
+        let balancer = old.map_or_else(|| Balancer::new(id), |old| old.balancer.clone());
+        let old_entries = old.iter().flat_map(|old| old.entries.iter());
+        let counters: HashMap<_, _> =
+            old_entries.map(|it| ((&it.route.host, &it.route.path), it.requests.clone())).collect();
         balancer.follow(service);
         let entry = |route: &Route| {
             Arc::new(Entry {
                 route: route.clone(),
                 service_name: service.name.clone(),
                 balancer: balancer.clone(),
+                requests: counters.get(&(&route.host, &route.path)).cloned().unwrap_or_default(),
                 prefix: path::Prefix::new(&route.path),
                 request_headers: own_headers(route, &route.request_headers),
                 response_headers: own_headers(route, &route.response_headers),

@@ -3,9 +3,11 @@
 //! - Nothing was sent, or HTTP/2 says that nothing was looked at: the next task, whatever the method.
 //! - The task closed without a byte: once more, but only GET, HEAD and OPTIONS without a body. A connection that had
 //!   been idle does not use up that try.
+//! - The task refused `Expect` with 417: once more without that header.
 //! - No task is left to try: the request waits, if the service had one recently.
 
 mod balancer;
+mod expectation;
 mod http1;
 mod http2;
 mod pool;
@@ -18,17 +20,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::{HeaderMap, Method, Request, Response, Uri, Version};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version, header};
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 
+use self::balancer::QueuePlace;
 pub use self::balancer::{Balancer, Counted, Lease, Member};
+pub use self::expectation::Expectation;
 use self::http1::Http1;
 use self::http2::Http2;
-pub use self::upload::Upload;
-use self::upload::{Fault, UploadBody};
+use self::upload::UploadBody;
+pub use self::upload::{Fault, Upload};
+use crate::client::{Client, Responder};
 use crate::ingress::Shared;
 use crate::reply::{Page, Record, Silence};
+use crate::request::header_case;
 use crate::table::Entry;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -40,10 +46,44 @@ pub struct Outgoing {
     pub uri: Uri,
     pub headers: HeaderMap,
     pub upload: Option<Upload>,
+    pub responder: Option<Responder>,
     pub is_http2: bool,
     /// The tasks that the client's cookies name.
     pub sticky: Vec<u64>,
     pub visitor: SocketAddr,
+}
+
+impl Outgoing {
+    fn is_repeatable(&self) -> bool {
+        self.upload.is_none() && matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS)
+    }
+
+    /// Prepares another try without `Expect`, if the request had it and its body is still available.
+    fn withdraw_expectation(&mut self) -> bool {
+        let Some(upload) = &self.upload else { return false };
+        let can_retry = self.headers.remove(header::EXPECT).is_some() && upload.rewind();
+        if can_retry && let Some(send_body) = upload.continue_callback() {
+            send_body();
+        }
+        can_retry
+    }
+
+    fn relay_interim_responses(&self, request: &mut Request<UploadBody>) {
+        let send_body = self.upload.as_ref().and_then(Upload::continue_callback);
+        let responder = self.responder.clone();
+        if send_body.is_none() && responder.is_none() {
+            return;
+        }
+        hyper::ext::on_informational(request, move |response| {
+            match (response.status(), &send_body, &responder) {
+                (StatusCode::CONTINUE, Some(send_body), _) => send_body(),
+                (StatusCode::CONTINUE, None, _) | (_, _, None) => {}
+                (status, _, Some(responder)) => {
+                    responder.send_interim(status, response.headers().clone())
+                }
+            }
+        });
+    }
 }
 
 pub struct Answer {
@@ -63,20 +103,20 @@ enum Failure {
     Unsent,
     ClosedWithoutByte,
     Closed,
-    Malformed,
+    Malformed(hyper::Error),
+    WrongProtocol(String),
     Silent,
 }
 
 pub async fn send(
     entry: &Entry,
-    outgoing: &Outgoing,
+    outgoing: &mut Outgoing,
     silence: &mut Silence,
     record: &mut Record,
 ) -> Result<Answer, Page> {
     let client = record.client.clone();
     let (shared, service) = (&*client.shared, &entry.service_name);
-    let is_repeatable = outgoing.upload.is_none()
-        && matches!(outgoing.method, Method::GET | Method::HEAD | Method::OPTIONS);
+    let is_repeatable = outgoing.is_repeatable();
     if !is_repeatable {
         // Lets the runtime hear of idle connections that their task has just closed.
         tokio::task::yield_now().await;
@@ -90,8 +130,7 @@ pub async fn send(
         };
         record.task = Some(lease.task.clone());
         let pool = &lease.task.pool;
-        let idle =
-            search.may_reuse.then(|| pool.take(entry.route.port, outgoing.is_http2)).flatten();
+        let idle = search.may_reuse.then(|| pool.take(entry.route.port, outgoing)).flatten();
         let is_reused = idle.is_some();
         let link = match idle {
             Some(link) => Some(link),
@@ -102,7 +141,13 @@ pub async fn send(
             continue;
         };
         search.place = None;
-        let failure = match exchange(&mut link, outgoing, silence).await {
+        let failure = match exchange(&mut link, outgoing, silence, &client).await {
+            Ok(response)
+                if response.status() == StatusCode::EXPECTATION_FAILED
+                    && outgoing.withdraw_expectation() =>
+            {
+                continue;
+            }
             Ok(response) => {
                 outgoing.upload.iter().for_each(Upload::forget_start);
                 return Ok(Answer { response, link, lease });
@@ -116,6 +161,9 @@ pub async fn send(
             }
             None => {}
         }
+        if is_reused && matches!(failure, Failure::ClosedWithoutByte) {
+            pool.distrust(entry.route.port);
+        }
         match failure {
             Failure::Unsent if outgoing.upload.as_ref().is_none_or(Upload::rewind) => {}
             Failure::ClosedWithoutByte if is_repeatable && !has_repeated => {
@@ -126,7 +174,8 @@ pub async fn send(
                 return Err(Page::client_silent());
             }
             Failure::Silent => return Err(Page::task_silent(service, silence.longest())),
-            Failure::Malformed => return Err(Page::bad_response(service)),
+            Failure::Malformed(error) => return Err(Page::unparsable_response(service, &error)),
+            Failure::WrongProtocol(cause) => return Err(Page::not_http(service, cause)),
             _ => return Err(Page::task_closed(service)),
         }
         // The other idle connections are likely to be as stale.
@@ -141,13 +190,15 @@ async fn exchange(
     link: &mut Link,
     outgoing: &Outgoing,
     silence: &mut Silence,
+    client: &Client,
 ) -> Result<Response<Incoming>, Failure> {
     let mut request = Request::new(UploadBody::new(outgoing.upload.as_ref()));
     *request.method_mut() = outgoing.method.clone();
     *request.uri_mut() = outgoing.uri.clone();
     *request.headers_mut() = outgoing.headers.clone();
     silence.break_at(Instant::now());
-    let mut or_silence = |cx: &mut Context<'_>, response: Poll<_>| match response {
+    let or_silence = |silence: &mut Silence, cx: &mut Context<'_>, response: Poll<_>| match response
+    {
         Poll::Pending => {
             silence.poll_beside(cx, outgoing.upload.as_ref()).map(|()| Err(Failure::Silent))
         }
@@ -155,10 +206,20 @@ async fn exchange(
     };
     match link {
         Link::Http1(link) => {
+            header_case::restore(&outgoing.headers, request.extensions_mut());
+            outgoing.relay_interim_responses(&mut request);
+            let mut reads = 0;
             let mut response = pin!(link.send(request));
             poll_fn(|cx| {
                 let response = link.poll_response(cx, response.as_mut());
-                or_silence(cx, response)
+                if response.is_pending() && reads != link.reads() {
+                    // A task that sends interim responses is not silent.
+                    reads = link.reads();
+                    let now = Instant::now();
+                    silence.break_at(now);
+                    client.activity.moved(now);
+                }
+                or_silence(silence, cx, response)
             })
             .await
         }
@@ -167,7 +228,7 @@ async fn exchange(
             let mut response = Box::pin(link.send(request));
             poll_fn(|cx| {
                 let response = response.as_mut().poll(cx);
-                or_silence(cx, response)
+                or_silence(silence, cx, response)
             })
             .await
         }
@@ -182,7 +243,7 @@ struct Search {
     may_reuse: bool,
     pause: Duration,
     /// Its place among the waiting requests.
-    place: Option<tokio::sync::OwnedSemaphorePermit>,
+    place: Option<QueuePlace>,
 }
 
 impl Search {
@@ -242,7 +303,7 @@ impl Search {
             return Err(refusal());
         }
         if self.place.is_none() {
-            self.place = Some(shared.waiting.clone().try_acquire_owned().map_err(|_| refusal())?);
+            self.place = Some(balancer.enqueue(&shared.waiting).ok_or_else(refusal)?);
         }
         // A task may have come since the pick.
         if balancer.pick(&[], &self.tried).is_none() {

@@ -1,16 +1,22 @@
 //! The proxy between clients and tasks on loopback.
 
 mod bursts;
+mod counters;
 mod guards;
 mod http1;
 mod http2;
+mod interim;
 mod limits;
 mod log;
+mod malformed;
+mod memory;
 mod peer;
 mod retries;
+mod reuse;
 mod rollouts;
 mod routing;
 mod shaping;
+mod software;
 mod world;
 
 const GET: &str = "GET / HTTP/1.1\nHost: a.test\n\n";

@@ -176,6 +176,11 @@ pub struct RouterConfig {
 }
 
 impl RouterConfig {
+    /// The address from which the connections of tasks arrive at their own machine.
+    pub fn source_address(&self) -> Ipv4Addr {
+        self.way_out.nth(2)
+    }
+
     /// Where the tunnels of other members come in.
     pub fn tunnels(&self) -> Ports {
         Ports::udp(self.port, self.encrypted_port)

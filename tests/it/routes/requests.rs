@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cluster_lab::Place;
 use cluster_tests::cluster::HANG_TIMEOUT;
-use cluster_tests::image::Image;
+use cluster_tests::image::{Image, load_busybox};
 use cluster_tests::{Cluster, released, until};
 use serde_json::Value;
 
@@ -247,4 +247,34 @@ fn a_clusterctl_of_0_2_0_changes_the_image_and_leaves_the_routes() {
         visitor.awaits_that("https://app.test/shop", &[], |it| it.says("version") == Some(version));
         assert_eq!(listed(&cluster, "app.test")[0]["strip"], true);
     }
+}
+
+#[test]
+fn addresses_do_not_depend_on_the_placement_of_a_task() {
+    let cluster = Cluster::up("routes-addresses", 1, 2);
+    load_busybox(cluster.lab());
+    let create = "service create --name box --route box.test,tls=off,allow=10.77.0.0/24 \
+                  --entrypoint /busybox box:1 httpd -f -vv";
+    cluster.good(&create.split(' ').collect::<Vec<_>>());
+    for visitor in Visitor::of(&cluster).everywhere() {
+        visitor.awaits(200, "http://box.test/etc/hosts");
+        let url = format!("http://{}/etc/hosts", visitor.worker);
+        cluster.good(&[
+            "exec",
+            "box",
+            "/busybox",
+            "wget",
+            "-qO-",
+            "--header",
+            "Host: box.test",
+            &url,
+        ]);
+    }
+    let (log, _) = until("the server's log of four requests", HANG_TIMEOUT, || {
+        let log = cluster.ctl(&["service", "logs", "box"]).stderr;
+        if log.matches("response:200").count() >= 4 { Ok(log) } else { Err(log) }
+    });
+    // The manual promises this address.
+    let mut requests = log.lines().filter(|line| line.contains("response:200"));
+    assert!(requests.all(|line| line.contains("169.254.1.1")), "{log}");
 }

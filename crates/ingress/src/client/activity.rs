@@ -16,6 +16,12 @@ pub enum Overdue {
     Stalled,
 }
 
+pub enum Received {
+    StartOfHead,
+    MoreOfHead,
+    DuringRequest,
+}
+
 pub struct Activity(Mutex<State>);
 
 struct State {
@@ -70,12 +76,21 @@ impl Activity {
         lock(&self.0).moved_at = now;
     }
 
-    /// Bytes of HTTP/1.1 have come.
-    pub fn received(&self) {
+    /// Records that bytes of HTTP/1.1 have arrived, and returns what they belong to.
+    pub fn received(&self) -> Received {
         let mut state = lock(&self.0);
-        if state.requests == 0 {
-            state.head_since.get_or_insert_with(Instant::now);
+        if state.requests > 0 {
+            Received::DuringRequest
+        } else if state.head_since.is_some() {
+            Received::MoreOfHead
+        } else {
+            state.head_since = Some(Instant::now());
+            Received::StartOfHead
         }
+    }
+
+    pub fn is_reading_head(&self) -> bool {
+        lock(&self.0).head_since.is_some()
     }
 
     pub fn set_write_blocked(&self, is_blocked: bool) {

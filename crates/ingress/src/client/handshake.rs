@@ -1,6 +1,6 @@
 //! What comes before the first request: the PROXY header, TLS, and the choice between HTTP/1.1 and 2.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
@@ -28,6 +28,8 @@ const NOT_TLS: &[u8] =
 pub struct Opened {
     pub stream: Box<dyn Connection>,
     pub peer: SocketAddr,
+    pub replaced_address: Option<IpAddr>,
+    pub server_name: String,
     pub identity: Option<Arc<Identity>>,
     pub is_http2: bool,
 }
@@ -37,12 +39,16 @@ pub async fn open(shared: &Shared, mut socket: TcpStream, scheme: Scheme) -> Opt
     socket.set_nodelay(true).ok()?;
     let mut peer = canonical(socket.peer_addr().ok()?);
     let mut unread = BytesMut::new();
-    let has_proxy_header = {
-        let table = shared.table();
-        table.config.proxy_protocol && table.trusts(peer.ip())
-    };
+    let table = shared.table();
+    // A task that is a trusted proxy under its real source address must remain trusted.
+    let replaced_address =
+        shared.local_tasks_address.filter(|it| *it == peer.ip() && !table.trusts(*it));
+    let has_proxy_header = table.config.proxy_protocol && table.trusts(peer.ip());
+    drop(table);
     if has_proxy_header {
         peer = read_proxy_header(&mut socket, &mut unread, peer).await?;
+    } else if replaced_address.is_some() {
+        peer.set_ip(socket.local_addr().ok()?.ip().to_canonical());
     }
     while unread.len() < HTTP2.len() && HTTP2.starts_with(&unread) {
         read_more(&mut socket, &mut unread).await?;
@@ -50,8 +56,15 @@ pub async fn open(shared: &Shared, mut socket: TcpStream, scheme: Scheme) -> Opt
     let (is_http2, is_tls) = (unread.starts_with(HTTP2), unread[0] == TLS_HANDSHAKE);
     let mut stream = Rewound { unread: unread.freeze(), stream: socket };
     match scheme {
-        Scheme::Http => Some(Opened { stream: Box::new(stream), peer, identity: None, is_http2 }),
-        Scheme::Https if is_tls => accept_tls(shared, stream, peer).await,
+        Scheme::Http => Some(Opened {
+            stream: Box::new(stream),
+            peer,
+            replaced_address,
+            server_name: String::new(),
+            identity: None,
+            is_http2,
+        }),
+        Scheme::Https if is_tls => accept_tls(shared, stream, peer, replaced_address).await,
         Scheme::Https => {
             let _ = stream.write_all(NOT_TLS).await;
             None
@@ -85,6 +98,7 @@ async fn accept_tls(
     shared: &Shared,
     stream: Rewound<TcpStream>,
     peer: SocketAddr,
+    replaced_address: Option<IpAddr>,
 ) -> Option<Opened> {
     let mut start = LazyConfigAcceptor::new(Acceptor::default(), stream).await.ok()?;
     let identity = match start.client_hello().server_name() {
@@ -100,9 +114,17 @@ async fn accept_tls(
         let _ = start.io.write_all(UNRECOGNIZED_NAME).await;
         return None;
     };
+    let server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
     let stream = start.into_stream(config.clone()).await.ok()?;
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-    Some(Opened { stream: Box::new(stream), peer, identity, is_http2 })
+    Some(Opened {
+        stream: Box::new(stream),
+        peer,
+        replaced_address,
+        server_name,
+        identity,
+        is_http2,
+    })
 }
 
 async fn read_more(socket: &mut TcpStream, unread: &mut BytesMut) -> Option<()> {

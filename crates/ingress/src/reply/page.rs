@@ -2,13 +2,14 @@
 //!
 //! Strangers read them, so they name a service at most: no task, address or port.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::{Record, Reply, Source};
+use crate::limits::{HEAD_BYTES, HEAD_FIELDS};
 use crate::request::{headers, host};
 
 static REASON: HeaderName = HeaderName::from_static("cluster-reason");
@@ -162,12 +163,30 @@ impl Page {
         Self::error(StatusCode::BAD_GATEWAY, "task-closed", text)
     }
 
-    pub fn bad_response(service: &str) -> Self {
+    pub fn not_http(service: &str, cause: impl Display) -> Self {
         let text = format!(
-            "The application's answer is not valid HTTP.\n\
+            "The application's answer is not valid HTTP: {cause}.\n\
              Operator: check `port` and `protocol` of the route to {service}. Tasks must answer without TLS."
         );
         Self::error(StatusCode::BAD_GATEWAY, "bad-response", text)
+    }
+
+    /// The task speaks the right protocol, so the route's settings are not the cause.
+    pub fn bad_response(service: &str, cause: impl Display) -> Self {
+        let text = format!(
+            "The application's answer cannot be forwarded: {cause}.\n\
+             Operator: check the status line and headers that {service} sends for this request."
+        );
+        Self::error(StatusCode::BAD_GATEWAY, "bad-response", text)
+    }
+
+    pub fn unparsable_response(service: &str, error: &hyper::Error) -> Self {
+        if error.is_parse_too_large() {
+            let cause =
+                format!("its head has more than {HEAD_FIELDS} fields or {HEAD_BYTES} bytes");
+            return Self::bad_response(service, cause);
+        }
+        Self::bad_response(service, error)
     }
 
     pub fn no_ready_task(service: &str) -> Self {

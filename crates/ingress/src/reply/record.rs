@@ -60,8 +60,9 @@ impl Drop for Record {
     fn drop(&mut self) {
         let now = Instant::now();
         self.client.activity.end_request(now);
-        let Some(log) = &self.client.shared.log else { return };
-        let entry = self.entry.as_deref();
+        let (shared, entry) = (&self.client.shared, self.entry.as_deref());
+        entry.map_or(&shared.unrouted, |entry| &entry.requests).record(self.status);
+        let Some(log) = &shared.log else { return };
         let has_left = self.status == CLIENT_CLOSED && self.reason.is_none();
         log.write(&Fields {
             host: self.authority.as_ref().and_then(|it| it.to_str().ok()).unwrap_or_default(),

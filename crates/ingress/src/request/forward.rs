@@ -6,14 +6,14 @@ use std::time::Duration;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, Version, header};
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 
 use super::path::Path;
-use super::{Admitted, headers};
+use super::{Admitted, RequestBody, header_case, headers};
 use crate::Protocol;
 use crate::client::Tunnel;
 use crate::reply::{Compressor, Download, Page, Record, Reply, Silence, Source};
-use crate::task::{self, Answer, Link, Outgoing, Upload};
+use crate::task::{self, Answer, Expectation, Link, Outgoing, Upload};
 
 const COOKIE: &str = "cluster-task=";
 /// Keeps sums of instants in range, whatever a route says.
@@ -56,7 +56,7 @@ pub fn offered_upgrade(head: &Parts) -> Option<&HeaderValue> {
 pub async fn forward(
     admitted: &Admitted,
     head: &mut Parts,
-    body: Incoming,
+    body: RequestBody,
     record: &mut Record,
 ) -> Result<Forwarded, Page> {
     let (entry, client) = (&admitted.entry, record.client.clone());
@@ -70,10 +70,10 @@ pub async fn forward(
         .cloned();
     let is_grpc = headers::is_grpc(&head.headers);
     let encoding = route.compress.then(|| Compressor::choose(&head.headers));
-    let outgoing = rewrite(admitted, head, body, upgrade.clone(), is_grpc, record)?;
+    let mut outgoing = rewrite(admitted, head, body, upgrade.clone(), is_grpc, record)?;
 
     let Answer { response, link, lease } =
-        task::send(entry, &outgoing, &mut silence, record).await?;
+        task::send(entry, &mut outgoing, &mut silence, record).await?;
     let (mut parts, body) = response.into_parts();
     let is_switch = parts.status == StatusCode::SWITCHING_PROTOCOLS;
     let switched_to = is_switch.then(|| parts.headers.get(header::UPGRADE).cloned()).flatten();
@@ -81,7 +81,8 @@ pub async fn forward(
         let mut codings = headers::items(&parts.headers, &header::TRANSFER_ENCODING);
         if codings.any(|it| !it.eq_ignore_ascii_case(b"chunked") && it != b"identity") {
             // We offered none, and could not name it to the client.
-            return Err(Page::bad_response(&entry.service_name));
+            let cause = "its transfer encoding is not `chunked`";
+            return Err(Page::bad_response(&entry.service_name, cause));
         }
         drop(codings);
         // RFC 9112, section 6.3.
@@ -103,10 +104,12 @@ pub async fn forward(
 
     if is_switch {
         let (Some(asked), Link::Http1(link)) = (upgrade, link) else {
-            return Err(Page::bad_response(&entry.service_name));
+            let cause = "it switches protocols although the request offered no upgrade";
+            return Err(Page::bad_response(&entry.service_name, cause));
         };
         parts.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         parts.headers.insert(header::UPGRADE, switched_to.unwrap_or(asked));
+        header_case::restore(&parts.headers, &mut parts.extensions);
         let (task, unread) =
             link.into_stream().ok_or_else(|| Page::task_closed(&entry.service_name))?;
         let silence = timeout.unwrap_or(limits.tunnel_silence);
@@ -140,7 +143,7 @@ pub async fn forward(
 fn rewrite(
     admitted: &Admitted,
     head: &mut Parts,
-    body: Incoming,
+    body: RequestBody,
     upgrade: Option<HeaderValue>,
     is_grpc: bool,
     record: &Record,
@@ -154,8 +157,15 @@ fn rewrite(
     headers::remove_hop_by_hop(&mut fields);
     headers::remove_forged(&mut fields, visitor.is_behind_proxy);
     headers::join(&mut fields, &header::COOKIE, b"; ");
-    // hyper sends `100 Continue` when the body is first read, which is once a task has been reached.
-    fields.remove(header::EXPECT);
+    let expects_continue = fields.remove(header::EXPECT).is_some_and(|value| {
+        value.as_bytes().eq_ignore_ascii_case(b"100-continue")
+            && head.version > Version::HTTP_10
+            && !body.is_end_stream()
+    });
+    // hyper's HTTP/2 client does not report interim responses.
+    if expects_continue && !is_http2 {
+        fields.insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+    }
     fields.insert(header::HOST, authority.clone());
     headers::add_forwarding(&mut fields, client, *visitor, authority, *port);
 
@@ -174,9 +184,17 @@ fn rewrite(
     }
     let sticky = if route.sticky { cookies(&fields) } else { Vec::new() };
     headers::set_own(&mut fields, &entry.request_headers);
+    let expectation = expects_continue.then(|| {
+        let is_forwarded = fields.contains_key(header::EXPECT);
+        Expectation::new(if is_forwarded {
+            client.shared.limits.expect_continue
+        } else {
+            Duration::ZERO
+        })
+    });
 
     // The framing comes from what hyper will read, never from what the client claimed.
-    match body.size_hint().exact() {
+    match body.length() {
         Some(0)
             if !had_length
                 && !matches!(head.method, Method::POST | Method::PUT | Method::PATCH) =>
@@ -212,7 +230,8 @@ fn rewrite(
         method: head.method.clone(),
         uri,
         headers: fields,
-        upload: Upload::new(body, head.version, route.max_body_bytes, client),
+        responder: body.responder().cloned(),
+        upload: Upload::new(body, expectation, route.max_body_bytes, client),
         is_http2,
         sticky,
         visitor: SocketAddr::new(visitor.address, port),

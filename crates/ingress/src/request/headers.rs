@@ -19,6 +19,8 @@ static REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 #[derive(Clone, Copy)]
 pub struct Visitor {
     pub address: IpAddr,
+    /// See [`Client::replaced_address`]. `allow` accepts either address.
+    pub replaced_address: Option<IpAddr>,
     /// It came by HTTPS, to us or to a trusted proxy.
     pub is_secure: bool,
     pub is_behind_proxy: bool,
@@ -28,7 +30,9 @@ impl Visitor {
     pub fn of(client: &Client, table: &Table, headers: &HeaderMap) -> Self {
         let mut address = client.peer.ip();
         let mut is_secure = client.identity.is_some();
-        let is_behind_proxy = table.trusts(address);
+        let replaced_address = client.replaced_address;
+        // A trusted proxy on this machine does not make the machine's tasks trusted.
+        let is_behind_proxy = replaced_address.is_none() && table.trusts(address);
         if is_behind_proxy {
             // Each proxy appends its peer. What stands before the first stranger is that stranger's own claim.
             for hop in items(headers, &FORWARDED_FOR).rev() {
@@ -44,7 +48,7 @@ impl Visitor {
                 proto.eq_ignore_ascii_case(b"https") || proto.eq_ignore_ascii_case(b"wss")
             });
         }
-        Self { address, is_secure, is_behind_proxy }
+        Self { address, replaced_address, is_secure, is_behind_proxy }
     }
 }
 

@@ -1,13 +1,13 @@
 //! A service's ready tasks, and which of them gets the next request.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use ring::digest;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +22,7 @@ pub struct Balancer {
     pub service_id: String,
     pub changed: Notify,
     under_way: AtomicU32,
+    waiting: AtomicUsize,
     state: Mutex<State>,
 }
 
@@ -55,12 +56,19 @@ pub struct Lease {
 /// A request under way at a service.
 pub struct Counted(Arc<Balancer>);
 
+/// A request's place in the queue of requests that wait for a task.
+pub struct QueuePlace {
+    balancer: Arc<Balancer>,
+    _permit: OwnedSemaphorePermit,
+}
+
 impl Balancer {
     pub fn new(service_id: &str) -> Arc<Self> {
         Arc::new(Self {
             service_id: service_id.to_owned(),
             changed: Notify::new(),
             under_way: AtomicU32::new(0),
+            waiting: AtomicUsize::new(0),
             state: Mutex::default(),
         })
     }
@@ -121,6 +129,16 @@ impl Balancer {
         Counted(self.clone())
     }
 
+    /// A service gets another place only while it holds fewer than are free, so some remain for other services.
+    pub fn enqueue(self: &Arc<Self>, queue: &Arc<Semaphore>) -> Option<QueuePlace> {
+        if self.waiting.load(Relaxed) >= queue.available_permits() {
+            return None;
+        }
+        let permit = queue.clone().try_acquire_owned().ok()?;
+        self.waiting.fetch_add(1, Relaxed);
+        Some(QueuePlace { balancer: self.clone(), _permit: permit })
+    }
+
     pub fn under_way(&self) -> u32 {
         self.under_way.load(Relaxed)
     }
@@ -177,5 +195,11 @@ impl Drop for Lease {
 impl Drop for Counted {
     fn drop(&mut self) {
         self.0.under_way.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Drop for QueuePlace {
+    fn drop(&mut self) {
+        self.balancer.waiting.fetch_sub(1, Relaxed);
     }
 }

@@ -3,14 +3,15 @@
 //! hyper's client is a future that is usually spawned. Here the request that uses the connection polls it, which saves
 //! several trips through the scheduler for each request. While it is idle nobody does, so a close is seen at its next use.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response, header};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -26,6 +27,8 @@ const ROUNDS: usize = 8;
 
 pub struct Http1 {
     pub port: u16,
+    /// The number of requests that were sent on this connection.
+    pub requests: u64,
     sender: http1::SendRequest<UploadBody>,
     /// None once it has ended.
     connection: Option<http1::Connection<TokioIo<Wire>, UploadBody>>,
@@ -40,7 +43,9 @@ struct Signals {
     wake: Mutex<WakeState>,
     /// Since the present request began.
     has_written: AtomicBool,
-    has_read: AtomicBool,
+    reads: AtomicUsize,
+    /// Whether the response begins like HTTP.
+    is_http: AtomicBool,
 }
 
 #[derive(Default)]
@@ -85,6 +90,7 @@ impl Http1 {
         waker.wake_by_ref();
         Some(Box::new(Self {
             port,
+            requests: 0,
             sender,
             connection: Some(connection),
             remains: None,
@@ -104,7 +110,8 @@ impl Http1 {
         request: Request<UploadBody>,
     ) -> impl Future<Output = hyper::Result<Response<Incoming>>> + use<> {
         self.signals.has_written.store(false, Relaxed);
-        self.signals.has_read.store(false, Relaxed);
+        self.signals.reads.store(0, Relaxed);
+        self.requests += 1;
         self.sender.send_request(request)
     }
 
@@ -116,14 +123,29 @@ impl Http1 {
         self.drive(cx, |cx| response.as_mut().poll(cx)).map_err(|error| {
             if !self.signals.has_written.load(Relaxed) {
                 Failure::Unsent
-            } else if !self.signals.has_read.load(Relaxed) {
+            } else if self.reads() == 0 {
                 Failure::ClosedWithoutByte
+            } else if error.is_parse() && self.signals.is_http.load(Relaxed) {
+                Failure::Malformed(error)
             } else if error.is_parse() {
-                Failure::Malformed
+                Failure::WrongProtocol(error.to_string())
             } else {
                 Failure::Closed
             }
         })
+    }
+
+    /// How often bytes have arrived since the current request was sent.
+    pub fn reads(&self) -> usize {
+        self.signals.reads.load(Relaxed)
+    }
+
+    /// Sends HTTP's no-op request (RFC 9110, section 9.3.7), and returns whether any response arrives.
+    pub async fn ping(&mut self, host: HeaderValue) -> bool {
+        let request = Request::options("*").header(header::HOST, host).body(UploadBody::new(None));
+        let Ok(request) = request else { return false };
+        let mut response = pin!(self.send(request));
+        poll_fn(|cx| self.poll_response(cx, response.as_mut())).await.is_ok()
     }
 
     /// Polls the connection together with something that depends on it.
@@ -206,8 +228,8 @@ impl AsyncRead for Wire {
     ) -> Poll<io::Result<()>> {
         let before = to.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, to);
-        if to.filled().len() > before {
-            self.signals.has_read.store(true, Relaxed);
+        if to.filled().len() > before && self.signals.reads.fetch_add(1, Relaxed) == 0 {
+            self.signals.is_http.store(to.filled()[before..].starts_with(b"HTTP/"), Relaxed);
         }
         read
     }

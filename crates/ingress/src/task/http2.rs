@@ -81,7 +81,8 @@ impl Http2 {
             match cause {
                 _ if is_unsent => Failure::Unsent,
                 Some(cause) if is_unprocessed(cause) => Failure::Unsent,
-                Some(cause) if cause.is_library() => Failure::Malformed,
+                Some(cause) if cause.is_library() && cause.is_reset() => Failure::Malformed(error),
+                Some(cause) if cause.is_library() => Failure::WrongProtocol(cause.to_string()),
                 _ => Failure::ClosedWithoutByte,
             }
         })

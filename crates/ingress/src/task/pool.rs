@@ -1,16 +1,25 @@
 //! The connections to one task that can take another request.
+//!
+//! Some servers, such as uWSGI, close the connection after each response without announcing it, and a request that
+//! crosses the close is lost. A request that cannot be repeated therefore reuses an HTTP/1.1 connection only after the
+//! task's port has answered twice on one connection. Usually a GET provides that proof. A task that gets only POSTs is
+//! pinged instead, because no waiting time proves that a close will not follow.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use http::{HeaderValue, header};
+use tokio::time::{Instant, timeout};
 
-use super::Link;
 use super::http1::Http1;
 use super::http2::Http2;
+use super::{Link, Outgoing};
 use crate::lock;
 
 const IDLE_CONNECTIONS: usize = 1024;
+/// Of the connections that are discarded for lack of proof, one in this many is pinged first.
+const PING_INTERVAL: u64 = 100;
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub struct Pool(Mutex<State>);
@@ -21,13 +30,24 @@ struct State {
     idle: Vec<(Box<Http1>, Instant)>,
     /// Each request under way holds a reference too.
     shared: Vec<(Arc<Http2>, Instant)>,
+    /// The ports that have proven to keep connections open.
+    persistent_ports: Vec<u16>,
+    discarded: u64,
     is_swept: bool,
     is_closed: bool,
 }
 
+impl State {
+    fn mark_persistent(&mut self, port: u16) {
+        if !self.persistent_ports.contains(&port) {
+            self.persistent_ports.push(port);
+        }
+    }
+}
+
 impl Pool {
-    pub fn take(&self, port: u16, is_http2: bool) -> Option<Link> {
-        if is_http2 {
+    pub fn take(self: &Arc<Self>, port: u16, outgoing: &Outgoing) -> Option<Link> {
+        if outgoing.is_http2 {
             let state = lock(&self.0);
             let mut links = state.shared.iter().map(|(link, _)| link);
             let link = links
@@ -39,6 +59,16 @@ impl Pool {
             let mut state = lock(&self.0);
             let at = state.idle.iter().rposition(|(link, _)| link.port == port)?;
             let (mut link, _) = state.idle.remove(at);
+            if !outgoing.is_repeatable() && !state.persistent_ports.contains(&port) {
+                // The connection is closed, because a single-threaded server accepts no other while it is open.
+                state.discarded += 1;
+                if state.discarded.is_multiple_of(PING_INTERVAL)
+                    && let Some(host) = outgoing.headers.get(header::HOST)
+                {
+                    tokio::spawn(self.clone().ping(link, host.clone()));
+                }
+                return None;
+            }
             drop(state);
             if link.is_ready() {
                 return Some(Link::Http1(link));
@@ -46,8 +76,22 @@ impl Pool {
         }
     }
 
+    async fn ping(self: Arc<Self>, mut link: Box<Http1>, host: HeaderValue) {
+        if link.is_ready() && timeout(PING_TIMEOUT, link.ping(host)).await == Ok(true) {
+            lock(&self.0).mark_persistent(link.port);
+        }
+    }
+
+    /// Requires a new proof from a port that closed a reused connection instead of answering.
+    pub fn distrust(&self, port: u16) {
+        lock(&self.0).persistent_ports.retain(|it| *it != port);
+    }
+
     pub fn put(self: &Arc<Self>, link: Box<Http1>, idle_for: Duration) {
         let mut state = lock(&self.0);
+        if link.requests > 1 {
+            state.mark_persistent(link.port);
+        }
         if !state.is_closed && state.idle.len() < IDLE_CONNECTIONS {
             state.idle.push((link, Instant::now() + idle_for));
             self.keep_swept(state, idle_for);

@@ -6,17 +6,18 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
-use http::Version;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use http::{HeaderMap, StatusCode};
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, timeout};
 
+use super::Expectation;
 use crate::client::Client;
 use crate::limits::BUFFER_BYTES;
 use crate::lock;
-use crate::request::headers;
+use crate::request::{RequestBody, headers};
 
 const REMEMBERED_PARTS: usize = 32;
 
@@ -32,8 +33,9 @@ pub enum Fault {
 pub struct Upload(Arc<Mutex<State>>);
 
 struct State {
-    body: Incoming,
-    is_http2: bool,
+    body: RequestBody,
+    /// Present while the client waits for `100 Continue`.
+    expectation: Option<Expectation>,
     client: Arc<Client>,
     most: Option<u64>,
     bytes: u64,
@@ -53,15 +55,15 @@ struct State {
 impl Upload {
     /// None without a body.
     pub fn new(
-        body: Incoming,
-        version: Version,
+        body: RequestBody,
+        expectation: Option<Expectation>,
         most: Option<u64>,
         client: &Arc<Client>,
     ) -> Option<Self> {
         (!body.is_end_stream()).then(|| {
             Self(Arc::new(Mutex::new(State {
                 body,
-                is_http2: version == Version::HTTP_2,
+                expectation,
                 client: client.clone(),
                 most,
                 bytes: 0,
@@ -77,8 +79,8 @@ impl Upload {
     }
 
     /// For a request that goes to no task.
-    pub fn discard(body: Incoming, version: Version, client: &Arc<Client>) {
-        drop(Self::new(body, version, None, client));
+    pub fn discard(body: RequestBody, client: &Arc<Client>) {
+        drop(Self::new(body, None, None, client));
     }
 
     /// Prepares another try, if all that was read is still there.
@@ -88,6 +90,13 @@ impl Upload {
         state.again = start.iter().rev().cloned().collect();
         state.end_attempt();
         true
+    }
+
+    /// If the client waits for `100 Continue`, returns a function that lets it send the body.
+    pub fn continue_callback(&self) -> Option<impl Fn() + Send + Sync + use<>> {
+        lock(&self.0).expectation.as_ref()?;
+        let state = self.0.clone();
+        Some(move || lock(&state).expectation.iter_mut().for_each(Expectation::release))
     }
 
     pub fn forget_start(&self) {
@@ -121,12 +130,12 @@ impl Drop for Upload {
         state.end_attempt();
         state.client.activity.leave_unread();
         // Dropping the body would reset its stream. RFC 9113 allows that, but curl 7 then throws the response away.
-        if state.is_http2
+        if matches!(state.body, RequestBody::Http2(_))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (linger, upload) = (state.client.shared.limits.linger, self.0.clone());
             runtime.spawn(timeout(linger, async move {
-                let next = |cx: &mut Context<'_>| Pin::new(&mut lock(&upload).body).poll_frame(cx);
+                let next = |cx: &mut Context<'_>| lock(&upload).body.poll_frame(cx);
                 while let Some(Ok(_)) = poll_fn(next).await {}
             }));
         }
@@ -154,7 +163,14 @@ impl State {
         if self.has_ended {
             return Poll::Ready(None);
         }
-        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+        if let Some(expectation) = &mut self.expectation {
+            ready!(expectation.poll(cx));
+            self.expectation = None;
+            if let Some(responder) = self.body.responder() {
+                responder.send_interim(StatusCode::CONTINUE, HeaderMap::new());
+            }
+        }
+        let Poll::Ready(frame) = self.body.poll_frame(cx) else {
             self.reader = Some(cx.waker().clone());
             return Poll::Pending;
         };
@@ -163,15 +179,10 @@ impl State {
         self.moved_at = Some(now);
         self.client.activity.moved(now);
         let Some(frame) = frame else {
-            // hyper ends a body without an error when its stream is reset with `NO_ERROR`.
-            if self.is_http2 && !self.body.is_end_stream() {
-                self.fault = Some(Fault::Broken);
-                return Poll::Ready(Some(Err(Fault::Broken)));
-            }
             self.has_ended = true;
             return Poll::Ready(None);
         };
-        let frame = frame.map_err(|_| Fault::Broken).and_then(|frame| self.check(frame));
+        let frame = frame.and_then(|frame| self.check(frame));
         self.fault = frame.as_ref().err().copied();
         Poll::Ready(Some(frame))
     }

@@ -3,20 +3,24 @@
 use super::world::{World, route};
 
 const DATA: u8 = 0;
-const HEADERS: u8 = 1;
+pub const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
-const END_STREAM: u8 = 1;
-const END_HEADERS: u8 = 4;
+pub const END_STREAM: u8 = 1;
+pub const END_HEADERS: u8 = 4;
 /// `POST http://a.test/` in HPACK.
-const POST: &[u8] = b"\x83\x86\x84\x01\x06a.test";
+pub const POST: &[u8] = b"\x83\x86\x84\x01\x06a.test";
 /// `:status: 200` in HPACK.
 const OK: u8 = 0x88;
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+pub fn preface() -> Vec<u8> {
+    [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat()
 }
 
 /// Sends all frames in one write, and expects a 200 on `stream`.
@@ -24,8 +28,7 @@ async fn is_answered(frames: Vec<u8>, stream: u32) {
     let mut world = World::new().await;
     world.service("web", [route("a.test")]).await;
     let mut client = world.client().await;
-    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    client.send_bytes(&[preface, frame(SETTINGS, 0, 0, &[]), frames].concat()).await;
+    client.send_bytes(&[preface(), frames].concat()).await;
     loop {
         let head = client.bytes(9).await;
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);

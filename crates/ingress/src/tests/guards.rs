@@ -7,7 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use ring::digest;
 
 use super::GET;
+use super::peer::Peer;
 use super::world::{World, route};
+use crate::limits::Limits;
 use crate::{Deploy, Route, Tls, lock};
 
 /// Made by Apache's `htpasswd` with `-m`, `-s` and `-B -C 4`.
@@ -178,4 +180,29 @@ async fn no_unchecked_user_comes_along_with_a_login() {
     let line = |credentials| format!("Authorization: Basic {}\n", STANDARD.encode(credentials));
     let both = format!("GET / HTTP/1.1\nHost: a.test\n{}{}\n", line("bob:secret"), line("ann:"));
     assert_eq!(world.ask(&both).await.status(), 401);
+}
+
+#[tokio::test]
+async fn a_local_task_has_the_address_of_its_node() {
+    let source = [127, 0, 0, 2].into();
+    let options = crate::Options { local_tasks_address: Some(source), ..Default::default() };
+    let mut world = World::with(options, Limits::default()).await;
+    world.service("web", [route("a.test")]).await;
+    for (allowed, trusted, visitor) in [
+        ("127.0.0.1/32", "192.0.2.1/32", "127.0.0.1"),
+        ("127.0.0.2/32", "192.0.2.1/32", "127.0.0.1"),
+        ("127.0.0.3/32", "192.0.2.1/32", ""),
+        ("0.0.0.0/0", "127.0.0.1/32", "127.0.0.1"),
+        ("0.0.0.0/0", "127.0.0.2/32", "203.0.113.9"),
+        ("127.0.0.2/32", "127.0.0.2/32", ""),
+    ] {
+        world.change_service("web", |it| it.routes[0].allow = vec![allowed.parse().unwrap()]);
+        world.change(|config| config.trusted_proxies = vec![trusted.parse().unwrap()]);
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind((source, 0).into()).unwrap();
+        let mut client = Peer::new(socket.connect(world.http).await.unwrap());
+        let response =
+            client.ask("GET / HTTP/1.1\nHost: a.test\nX-Forwarded-For: 203.0.113.9\n\n").await;
+        assert_eq!(response.header("got-x-real-ip"), visitor, "{allowed} {trusted}");
+    }
 }

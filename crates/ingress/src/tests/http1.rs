@@ -223,9 +223,30 @@ async fn a_response_before_the_end_of_the_body_announces_the_close() {
     assert_eq!(client.message().await.header("connection"), "");
 
     client.send(head).await;
+    let mut connection = task.accept().await;
     connection.head().await;
     connection.say_ok().await;
     let response = client.message().await;
     assert_eq!(client.rest().await, "");
     assert_eq!(response.header("connection"), "close");
+}
+
+#[tokio::test]
+async fn websocket_and_soap_headers_have_their_conventional_spelling() {
+    let mut world = World::new().await;
+    let task = world.played("web", [route("a.test")]).await;
+    for (request, name) in [(GET, "SOAPAction"), (UPGRADE, "Sec-WebSocket-Key")] {
+        let mut client = world.client().await;
+        client.send(&format!("{}\n{name}: 1\nx-other: 1\n\n", request.trim_end())).await;
+        let mut connection = task.accept().await;
+        connection.bytes(1).await;
+        drop(client);
+        let head = connection.rest().await;
+        assert!(head.contains(name) && head.contains("X-Other"), "{head}");
+    }
+    let (mut client, mut connection) = world.begin(&task, UPGRADE).await;
+    connection.send(&format!("{}\nSec-WebSocket-Accept: 1\n\n", SWITCHED.trim_end())).await;
+    drop(connection);
+    let head = client.rest().await;
+    assert!(head.contains("Sec-WebSocket-Accept: 1") && head.contains("Upgrade: "), "{head}");
 }

@@ -10,7 +10,7 @@ use http::{HeaderMap, Request, Response};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use super::peer::soon;
+use super::peer::{soon, until};
 use super::world::{Task, World, route};
 use super::{GET, POST};
 use crate::{Connection, Protocol, Route, lock};
@@ -22,7 +22,7 @@ async fn client_on(stream: impl Connection + 'static) -> SendRequest<Bytes> {
 }
 
 /// In clear, with prior knowledge.
-async fn client(world: &World) -> SendRequest<Bytes> {
+pub async fn client(world: &World) -> SendRequest<Bytes> {
     client_on(TcpStream::connect(world.http).await.unwrap()).await
 }
 
@@ -242,5 +242,60 @@ async fn headers_that_only_http1_forgives_are_mended() {
         assert_eq!(response.status(), status);
         assert_eq!(response.headers().get_all("content-length").iter().count(), lengths);
         assert_eq!(response.headers()["own"], "value");
+    }
+}
+
+#[tokio::test]
+async fn a_reset_ends_a_request_in_every_phase() {
+    let mut world = World::new().await;
+    let task = world.played("web", [route("a.test")]).await;
+    let mut client = client(&world).await;
+    // The proxy waits for the head, for more of the body, or for the client's window.
+    for body_bytes in [None, Some(1), Some(200_000)] {
+        let request = Request::get("http://a.test/").body(()).unwrap();
+        let (mut response, mut stream) = client.send_request(request, true).unwrap();
+        let mut connection = task.accept().await;
+        connection.head().await;
+        if let Some(bytes) = body_bytes {
+            connection.send(&format!("HTTP/1.1 200 OK\n\n{}", "x".repeat(bytes))).await;
+            data(soon(&mut response).await.unwrap().body_mut()).await;
+        }
+        stream.send_reset(Reason::CANCEL);
+        until(|| world.ingress.under_way().is_empty()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_stalled_upload_does_not_block_another_on_its_connection() {
+    let mut world = World::limited(|limits| limits.wait = Duration::from_secs(3600)).await;
+    world.service("web", [route("a.test")]).await;
+    world.service("unplugged", [route("b.test")]).await;
+    let mut client = client(&world).await;
+    let [_stalled, response] = ["http://b.test/", "http://a.test/"].map(|url| {
+        let (response, mut body) =
+            client.send_request(Request::put(url).body(()).unwrap(), false).unwrap();
+        body.send_data(vec![0; 2_000_000].into(), true).unwrap();
+        response
+    });
+    assert_eq!(soon(response).await.unwrap().headers()["content-length"], "2000000");
+}
+
+#[tokio::test]
+async fn the_window_of_a_long_upload_grows_except_for_git() {
+    let mut world = World::new().await;
+    world.service("web", [route("a.test")]).await;
+    for (agent, grows) in [("Mozilla/5.0", true), ("git/2.39.5", false)] {
+        let mut client = client(&world).await;
+        let request = Request::put("http://a.test/").header("user-agent", agent);
+        let (_response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+        let (mut sent, mut largest) = (0, 0);
+        while sent < 3_000_000 {
+            body.reserve_capacity(1_000_000);
+            let window =
+                soon(std::future::poll_fn(|cx| body.poll_capacity(cx))).await.unwrap().unwrap();
+            body.send_data(vec![0; window].into(), false).unwrap();
+            (sent, largest) = (sent + window, largest.max(window));
+        }
+        assert_eq!(largest > 65_535, grows, "{agent}: {largest}");
     }
 }

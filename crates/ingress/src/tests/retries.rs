@@ -102,6 +102,12 @@ async fn an_idle_connection_that_the_task_closes_fails_no_request() {
     connection.say_ok().await;
     assert_eq!(client.message().await.status(), 200);
 
+    // A second response on one connection allows POSTs to reuse connections.
+    client.send(GET).await;
+    connection.head().await;
+    connection.say_ok().await;
+    client.message().await;
+
     // It closes just before a POST, with last words as some servers have them.
     for last_words in ["", "HTTP/1.1 408 Request Timeout\n\n"] {
         connection.send(last_words).await;

@@ -162,3 +162,32 @@ async fn retiring_ends_with_its_grace() {
     soon(world.ingress.retire(Duration::from_millis(50))).await;
     assert!(began.elapsed() >= Duration::from_millis(50));
 }
+
+#[tokio::test]
+async fn one_service_cannot_fill_the_queue() {
+    let mut world =
+        World::limited(|it| (it.waiting_requests, it.wait) = (4, Duration::from_secs(3600))).await;
+    for (service, host) in [("busy", "b.test"), ("web", "a.test")] {
+        world.service(service, [route(host)]).await;
+    }
+    // The second round shows that the places are returned.
+    for _ in 0..2 {
+        world.set_tasks("busy", &[]);
+        world.set_tasks("web", &[]);
+        let mut waiting = Vec::new();
+        for host in ["b.test", "b.test", "a.test"] {
+            let mut client = world.client().await;
+            client.send(&GET.replace("a.test", host)).await;
+            waiting.push(client);
+            until(|| world.ingress.under_way().values().sum::<u32>() == waiting.len() as u32).await;
+            if waiting.len() == 2 {
+                assert_eq!(world.get("b.test", "/").await.outcome(), "503 no-ready-task");
+            }
+        }
+        world.set_tasks("busy", &["busy"]);
+        world.set_tasks("web", &["web"]);
+        for mut client in waiting {
+            assert_eq!(client.message().await.status(), 200);
+        }
+    }
+}

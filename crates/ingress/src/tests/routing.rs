@@ -207,3 +207,13 @@ async fn strip_holds_for_redirects_too() {
         assert_eq!(world.get("a.test", path).await.header("location"), location);
     }
 }
+
+#[tokio::test]
+async fn the_challenge_of_a_task_reaches_it_through_the_redirect() {
+    let mut world = World::new().await;
+    world.service("mail", [secure("a.test")]).await;
+    world.certify(&["a.test"]);
+    let path = "/.well-known/acme-challenge/abc";
+    assert_eq!(world.get("a.test", path).await.header("location"), format!("https://a.test{path}"));
+    assert_eq!(world.tls_client("a.test").await.get("a.test", path).await.header("task"), "mail");
+}

@@ -266,7 +266,11 @@ impl Inner {
 
     pub(super) fn ends(&self) -> WayOut {
         let subnet = self.config.way_out;
-        WayOut { machine: subnet.gateway(), router: subnet.nth(2), length: subnet.prefix_len() }
+        WayOut {
+            machine: subnet.gateway(),
+            router: self.config.source_address(),
+            length: subnet.prefix_len(),
+        }
     }
 
     /// Sets up the way out, and the machine's rules for it. Returns the number of the router's end, and what obstructs

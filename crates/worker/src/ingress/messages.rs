@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster_ingress::{Certificate, Config, Service};
+use cluster_ingress::{Certificate, Config, RouteRequests, Service};
 use serde::{Deserialize, Serialize};
 
 use super::User;
@@ -39,6 +39,8 @@ pub enum Request {
     },
     /// Requests how many there are now, of all services.
     UnderWay,
+    /// Requests the counters of finished requests. Processes of 0.3.0 do not know this request.
+    RouteRequests,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,6 +51,7 @@ pub enum Reply {
     Ahead,
     Load(BTreeMap<String, u32>),
     Count(u32),
+    RouteRequests(Vec<RouteRequests>),
 }
 
 /// `None` removes an entry.
@@ -179,10 +182,13 @@ mod tests {
     fn requests_and_replies_keep_their_bytes() {
         let requests = concat!(
             r#"[{"change":{"version":7,"services":{"s":null},"certificates":{"h":null},"#,
-            r#""rules":null,"whole":["h"]}},{"load":{"services":["s"]}},"under_way"]"#,
+            r#""rules":null,"whole":["h"]}},{"load":{"services":["s"]}},"under_way","route_requests"]"#,
         );
         assert_eq!(to_string(&from_str::<Vec<Request>>(requests).unwrap()).unwrap(), requests);
-        let replies = r#"["done","ahead",{"load":{"s":2}},{"count":2}]"#;
+        let replies = concat!(
+            r#"["done","ahead",{"load":{"s":2}},{"count":2},"#,
+            r#"{"route_requests":[{"service":"s","route":"h/","by_class":[0,1,0,0,2]}]}]"#
+        );
         assert_eq!(to_string(&from_str::<Vec<Reply>>(replies).unwrap()).unwrap(), replies);
     }
 

@@ -14,12 +14,13 @@ use cluster_daemon::{lock, memory, panics};
 use cluster_ingress::{
     Backends, Connection, Deploy, DeployOutcome, Ingress, MemoryLimit, Options, Scheme,
 };
+use cluster_network::RouterConfig;
 use cluster_network::mesh::{self, TaskStream};
 use futures::future::BoxFuture;
 use tokio::runtime::Builder;
 
 use super::messages::{Change, IngressKind, Reply, Request, Served, Settings};
-use super::{HOOKS_SOCKET, LOG_FOLDER, TASKS_SOCKET, confine, hooks, load};
+use super::{HOOKS_SOCKET, LOG_FOLDER, TASKS_SOCKET, confine, hooks, load, metrics};
 use crate::companion::serve::{self, Bound, Service};
 
 /// For the requests under way of a process that was replaced.
@@ -86,6 +87,7 @@ impl Service<IngressKind> for IngressService {
             node: settings.node_name.clone(),
             access_log: Some(LOG_FOLDER.into()),
             memory: prepared.confined.clone().map_err(anyhow::Error::msg)?,
+            local_tasks_address: Some(RouterConfig::default().source_address().into()),
         };
         let sockets = std::mem::take(&mut *lock(&prepared.sockets));
         let sockets = sockets.into_iter().zip([Scheme::Http, Scheme::Https]);
@@ -101,6 +103,9 @@ impl Service<IngressKind> for IngressService {
             Request::Change(change) => self.change(&change).await,
             Request::Load { services } => {
                 Reply::Load(load::sample(&services, || self.proxy.under_way()).await)
+            }
+            Request::RouteRequests => {
+                Reply::RouteRequests(metrics::truncate(self.proxy.route_requests()))
             }
             Request::UnderWay => {
                 let each = self.proxy.under_way().into_values();
@@ -170,7 +175,7 @@ struct Surroundings;
 
 #[async_trait]
 impl Backends for Surroundings {
-    /// Tasks see their node as the client: a connection carries the requests of many visitors.
+    /// Tasks see their gateway as the client, because a connection carries the requests of many visitors.
     async fn connect(
         &self,
         task: &str,

@@ -42,10 +42,27 @@ async fn trouble(session: &mut Session, wanted: impl Fn(&str) -> bool) -> String
     session.expect(pick).await
 }
 
-async fn has_under_way(door: &Door, count: u32) -> bool {
+async fn has_metric(door: &Door, matches: impl Fn(&str) -> bool) -> bool {
     let metrics = tokio::process::Command::from(door.command()).arg("metrics").output().await;
-    let metrics = String::from_utf8(metrics.unwrap().stdout).unwrap();
-    metrics.contains(&format!("\ncluster_ingress_requests {count}\n"))
+    String::from_utf8(metrics.unwrap().stdout).unwrap().lines().any(matches)
+}
+
+async fn has_under_way(door: &Door, count: u32) -> bool {
+    has_metric(door, |line| line == format!("cluster_ingress_requests {count}")).await
+}
+
+#[test]
+fn requests_are_counted_by_route_and_status_class() {
+    at_a_door(async |door| {
+        let _serving = serving(door).await;
+        is_hello(ask(HTTP, "GET /").await);
+        let is_counted = |line: &str| {
+            line.starts_with(r#"cluster_route_requests_total{service="web",route=""#)
+                && line.contains(r#"code="2xx""#)
+                && !line.ends_with(" 0")
+        };
+        until("the request is counted", async || has_metric(door, is_counted).await).await;
+    });
 }
 
 fn runs(pid: i32) -> bool {

@@ -104,6 +104,12 @@ pub const HTTP: &[Tool] = &[
     Tool { program: "h2load", package: "nghttp2-client", purpose: "load on routes" },
 ];
 
+/// A server and a client whose quirks the proxy must tolerate. Only the package `uwsgi` would start a service.
+pub const HTTP_PEERS: &[Tool] = &[
+    Tool { program: "", package: "uwsgi-plugin-python3", purpose: "uWSGI behind a route" },
+    Tool { program: "/usr/bin/git", package: "git", purpose: "pushing through a route" },
+];
+
 /// Other visitors of routes. None of these packages has a daemon.
 pub const VISITORS: &[Tool] = &[
     Tool { program: "chromium", package: "chromium", purpose: "opening a page by its name" },

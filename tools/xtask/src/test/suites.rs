@@ -132,6 +132,7 @@ const NETWORK: Suite = Suite {
     name: "network",
     description: "Routes, ACME, names, firewalls and encryption",
     tests: &[
+        "cluster-ingress::cluster_ingress tests::software::",
         "cluster-manager::it route_certificates::orders::",
         "cluster-network::cluster_network router::trial::tests::an_attempt",
         "cluster-network::it firewall::",
@@ -146,7 +147,14 @@ const NETWORK: Suite = Suite {
         "cluster-worker::it ingress::a_route_without_a_port_finds_that_of_the_image",
         "cluster-worker::it wellbeing::a_published_port_on_which_nothing_listens",
     ],
-    tools: &[setup::NETWORK, setup::WIREGUARD, setup::HTTP, setup::VISITORS, setup::XZ],
+    tools: &[
+        setup::NETWORK,
+        setup::WIREGUARD,
+        setup::HTTP,
+        setup::HTTP_PEERS,
+        setup::VISITORS,
+        setup::XZ,
+    ],
     prepare: |_| setup::ensure(&[setup::firewalls()]),
     commands: &[],
 };

@@ -1,0 +1,56 @@
+//! The body of a request that arrives over HTTP/2.
+
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::RecvStream;
+use http::{HeaderMap, header};
+use hyper::body::Frame;
+
+use super::Responder;
+use super::windows::{Demand, Windows};
+
+pub struct Http2Body {
+    stream: RecvStream,
+    demand: Option<Demand>,
+    /// The announced length, which h2 enforces.
+    pub length: Option<u64>,
+    pub responder: Responder,
+}
+
+impl Http2Body {
+    pub(super) fn new(
+        stream: RecvStream,
+        headers: &HeaderMap,
+        windows: &Windows,
+        responder: Responder,
+    ) -> Self {
+        if stream.is_end_stream() {
+            return Self { stream, demand: None, length: Some(0), responder };
+        }
+        let length =
+            headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+        Self { stream, demand: Some(windows.add_upload(headers, length)), length, responder }
+    }
+
+    pub fn is_end_stream(&self) -> bool {
+        self.stream.is_end_stream()
+    }
+
+    pub fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        let Some(data) = ready!(self.stream.poll_data(cx)?) else {
+            let trailers = ready!(self.stream.poll_trailers(cx)?);
+            return Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))));
+        };
+        if let Some(demand) = self.demand.as_ref() {
+            demand.record_consumed(data.len());
+        }
+        let _ = self.stream.flow_control().release_capacity(data.len());
+        // A response may last for hours after its request has ended.
+        self.demand.take_if(|_| self.stream.is_end_stream());
+        Poll::Ready(Some(Ok(Frame::data(data))))
+    }
+}

@@ -1,0 +1,45 @@
+//! The conventional spelling of header names that some HTTP/1.1 peers compare case-sensitively.
+//!
+//! Preserving each client's spelling instead would slow down all requests, and HTTP/2 has no spelling to preserve.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::{LazyLock, OnceLock};
+
+use futures::FutureExt;
+use http::{Extensions, HeaderMap, Response};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+
+const SAMPLE: &[u8] = b"GET / HTTP/1.0\r\n\
+    Connection:\r\n\
+    Upgrade:\r\n\
+    Sec-WebSocket-Accept:\r\n\
+    Sec-WebSocket-Extensions:\r\n\
+    Sec-WebSocket-Key:\r\n\
+    Sec-WebSocket-Protocol:\r\n\
+    Sec-WebSocket-Version:\r\n\
+    SOAPAction:\r\n\r\n";
+
+/// hyper's map of spellings is a private type, which only its parser can create.
+static EXTENSIONS: LazyLock<Extensions> = LazyLock::new(|| {
+    let parsed = OnceLock::new();
+    let service = service_fn(|request| {
+        parsed.get_or_init(|| request.extensions().clone());
+        pending::<Result<Response<String>, Infallible>>()
+    });
+    let stream = TokioIo::new(tokio::io::join(SAMPLE, Vec::new()));
+    let _ = http1::Builder::new()
+        .preserve_header_case(true)
+        .serve_connection(stream, service)
+        .now_or_never();
+    parsed.into_inner().unwrap_or_default()
+});
+
+/// Makes hyper use the conventional spelling in a message that needs it.
+pub fn restore(headers: &HeaderMap, extensions: &mut Extensions) {
+    if headers.keys().any(|name| matches!(name.as_str(), "upgrade" | "soapaction")) {
+        extensions.extend(EXTENSIONS.clone());
+    }
+}

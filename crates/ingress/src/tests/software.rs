@@ -1,0 +1,128 @@
+//! Third-party servers and clients with known quirks.
+
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::process::Stdio;
+
+use cluster_test_programs::{find_or_skip, require};
+use futures::future::join_all;
+use nix::sched::{CloneFlags, unshare};
+use ring::rand::{SecureRandom, SystemRandom};
+use tokio::process::Command;
+
+use super::peer::soon;
+use super::world::{Task, World, route};
+use super::{GET, POST};
+
+/// Like Django, it cleans up after sending the response, which delays uWSGI's close.
+const WSGI_APPLICATION: &str = "
+import time
+def application(environ, start_response):
+    environ['wsgi.input'].read()
+    start_response('200 OK', [('Content-Length', '2')])
+    yield b'ok'
+    time.sleep(0.001)
+";
+
+#[tokio::test]
+async fn no_post_to_uwsgi_fails() {
+    let Some(uwsgi) = find_or_skip("uwsgi-core") else { return };
+    for clients in [1, 10] {
+        let mut world = World::new().await;
+        let listener = world.played("web", [route("a.test")]).await.0.into_std().unwrap();
+        let _uwsgi = Command::new(&uwsgi)
+            .args(["--plugin", "python3", "--http-socket", "fd://0", "--threads", "4"])
+            .args(["--eval", WSGI_APPLICATION])
+            .stdin(OwnedFd::from(listener))
+            .stderr(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        join_all((0..clients).map(async |_| {
+            let mut client = world.client().await;
+            for request in [POST, POST, GET, POST].repeat(500 / clients) {
+                assert_eq!(client.ask(request).await.outcome(), "200");
+            }
+        }))
+        .await;
+    }
+}
+
+/// Runs the distribution's git, whose libcurl is the subject of the test, and returns its output.
+async fn git(directory: &Path, arguments: &str, input: Stdio) -> Vec<u8> {
+    let mut git = Command::new(require("/usr/bin/git"));
+    git.env_clear().env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_SSL_CAINFO", directory.join("ca.pem"));
+    git.args(["-c", "user.name=Test", "-c", "user.email=test@a.test", "-c", "core.compression=0"]);
+    git.args(arguments.split(' ')).current_dir(directory).stdin(input).kill_on_drop(true);
+    let output = soon(git.output()).await.unwrap();
+    assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
+
+/// Accepts pushes to the repository `remote` by git's smart HTTP protocol.
+async fn serve_pushes(task: Task, directory: &Path) {
+    loop {
+        let mut connection = task.accept().await;
+        let request = connection.message().await;
+        let (kind, prefix, option) = match request.line.starts_with("GET") {
+            true => ("advertisement", "001f# service=git-receive-pack\n0000", " --advertise-refs"),
+            false => ("result", "", ""),
+        };
+        fs::write(directory.join("request"), request.body).unwrap();
+        let input = fs::File::open(directory.join("request")).unwrap();
+        let output =
+            git(directory, &format!("receive-pack --stateless-rpc{option} remote"), input.into())
+                .await;
+        connection
+            .send(&format!(
+                "HTTP/1.0 200 OK\nContent-Type: application/x-git-receive-pack-{kind}\n\n"
+            ))
+            .await;
+        connection.send_bytes(&[prefix.as_bytes(), &output].concat()).await;
+    }
+}
+
+#[tokio::test]
+async fn git_pushes_20_mb_over_http2() {
+    if find_or_skip("/usr/bin/git").is_none() {
+        return;
+    }
+    // libcurl corrupts an upload when its send buffer is full. In this thread's own network namespace, the buffer stays
+    // as small as that of a new connection over Ethernet.
+    if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
+        return eprintln!("SKIPPED: cannot create a network namespace: {error}");
+    }
+    fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 87040 87040").unwrap();
+    let mut ip = Command::new(require("ip"));
+    assert!(ip.args(["link", "set", "lo", "up", "mtu", "1500"]).status().await.unwrap().success());
+    let mut world = World::new().await;
+    let task = world.played("git", [route("127.0.0.1")]).await;
+    world.certify(&["127.0.0.1"]);
+    // Without `postBuffer`, this git occasionally blocks on its own pipe at the end of the upload (see docs/http.md).
+    let push =
+        format!("-c http.postBuffer=32m -c http.version=HTTP/2 push https://{}/ HEAD", world.https);
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    let mut content = vec![0; 20_000_000];
+    SystemRandom::new().fill(&mut content).unwrap();
+    fs::write(path.join("large"), content).unwrap();
+    fs::write(path.join("ca.pem"), &world.config.certificates["127.0.0.1"].chain_pem).unwrap();
+    let run = async |arguments: &str| git(path, arguments, Stdio::null()).await;
+    for arguments in ["init -b main", "add large", "commit -m large"] {
+        run(arguments).await;
+    }
+    let pushes = async {
+        for _ in 0..3 {
+            run("init --bare remote").await;
+            run(&push).await;
+            assert_eq!(run("-C remote rev-parse main").await, run("rev-parse main").await);
+            fs::remove_dir_all(path.join("remote")).unwrap();
+        }
+    };
+    tokio::select! {
+        () = pushes => {}
+        () = serve_pushes(task, path) => {}
+    }
+}
