@@ -282,15 +282,22 @@ async fn a_queued_service_is_explained_and_can_be_removed() {
     let cluster = Cluster::new().await;
     let mut control = cluster.control(0);
     cluster.service("db", 1, 0).await;
+    let volume = pb::CreateVolumeRequest { name: "data".into(), ..Default::default() };
+    control.create_volume(volume).await.unwrap();
     let condition = pb::dependency::Condition::Healthy.into();
     let after = vec![pb::Dependency { service: "db".into(), condition, ..Default::default() }];
-    let request =
-        pb::CreateServiceRequest { spec: Some(spec("app", 1, 0)), after, ..Default::default() };
+    let request = pb::CreateServiceRequest {
+        spec: Some(types::ServiceSpec { name: "app".into(), ..crate::volumes::with_volume() }),
+        after,
+        ..Default::default()
+    };
     let id = control.create_service(request).await.unwrap().into_inner().id;
 
     let tasks = pb::ListTasksRequest { service: "app".into(), ..Default::default() };
     let (code, message) = refusal(control.list_tasks(tasks).await);
     assert!(code == Code::NotFound && message.contains("it waits for db"), "{message}");
+    let removed = control.remove_volume(pb::RemoveVolumeRequest { name: "data".into() }).await;
+    assert_eq!(refusal(removed).0, Code::VolumeInUse);
     let remove = |version| pb::RemoveServiceRequest { service: "app".into(), version };
     assert!(control.remove_service(remove(Some(1))).await.is_err());
     assert_eq!(control.remove_service(remove(None)).await.unwrap().into_inner().id, id);

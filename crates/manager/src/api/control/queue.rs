@@ -1,11 +1,11 @@
 //! Changes of services that wait for other services. They are queued by `service`, and made by the planner.
 
 use cluster_model::command::ServiceChange;
-use cluster_model::{Command, Reply, ServiceId};
+use cluster_model::{Command, Reply, ServiceId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::queue::pending;
-use cluster_wire::Failure;
 use cluster_wire::queue::queued_change;
+use cluster_wire::{Code, Failure};
 
 use crate::context::Context;
 
@@ -54,4 +54,16 @@ pub async fn withdraw_creation(
     let changes = vec![(name.to_owned(), version.unwrap_or(queued.version))];
     let (_, reply) = context.propose(Command::WithdrawChanges { changes }).await?;
     Ok(matches!(reply, Reply::Counted { taken: 1.., .. }).then(|| queued.change.id()))
+}
+
+/// Refuses to remove a volume that a queued change mounts, because the service would start with an empty one.
+pub fn refuse_if_mounted(state: &State, volume: &str) -> Result<(), Failure> {
+    let mut waiting = state.queue().filter(|it| it.is_waiting() && state.volume(volume).is_some());
+    let user = waiting.find(|it| it.change.spec().task.volumes().any(|name| name == volume));
+    let Some(queued) = user else { return Ok(()) };
+    let message = format!(
+        "volume `{volume}` is used by the queued change of service {}, which `clusterctl stack cancel` withdraws",
+        queued.name()
+    );
+    Err(Failure::new(Code::VolumeInUse, message))
 }

@@ -151,6 +151,7 @@ pub async fn remove_volume(
 ) -> Result<pb::RemoveVolumeResponse, Failure> {
     let (name, at_ms) = (request.name, context.clock.now_ms());
     refuse_plain(context, &name).await?;
+    context.raft.look(|view| super::queue::refuse_if_mounted(&view.state, &name))?;
     context.propose(Command::RemoveVolume { name: name.clone(), at_ms }).await?;
     tracing::info!(name, "volume removed with its data");
     Ok(pb::RemoveVolumeResponse {})
