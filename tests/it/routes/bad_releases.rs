@@ -5,8 +5,8 @@ use std::thread;
 use cluster_tests::cluster::SOON;
 use cluster_tests::{Cluster, Ran, image, until};
 
-use super::file;
 use super::visitor::Visitor;
+use super::{create, file};
 
 /// An ordinary Compose file: it has no `update_config`, so a failing health check stops no task by itself.
 const COMPOSE: &str = "\
@@ -105,6 +105,15 @@ fn bad_releases_fail_and_slow_ones_succeed_while_the_site_answers() {
             named.spawn_scoped(scope, || release.check(&cluster)).expect("a thread");
         }
     });
+}
+
+#[test]
+fn moving_a_route_to_a_closed_port_fails() {
+    let cluster = Cluster::up("moved-route", 1, 1);
+    create(&cluster, "web", &["--route", "app.test,port=80,tls=off"]);
+    let update = |route| ["service", "update", "--wait-timeout=5s", "--route-add", route, "web"];
+    cluster.bad(1, &["nothing listens on port 81"], &update("app.test,port=81,tls=off"));
+    cluster.good(&update("app.test,port=80,tls=off"));
 }
 
 impl Release {

@@ -4,6 +4,7 @@
 
 mod goal;
 pub mod last_lines;
+mod moved_routes;
 
 use std::time::{Duration, Instant};
 
@@ -162,8 +163,13 @@ async fn look_on(
     }
     let mut screen = Screen::new(patience.quiet);
     let printer = &mut invocation.printer;
+    let verified = async {
+        let outcome = follow(printer, &mut screen, client, goal, patience).await?;
+        Box::pin(moved_routes::verify(printer, client, goal, patience.wait_timeout())).await?;
+        Ok::<_, Error>(outcome)
+    };
     let outcome = tokio::select! {
-        outcome = follow(printer, &mut screen, client, goal, patience) => outcome,
+        outcome = verified => outcome,
         _ = tokio::signal::ctrl_c() => return Ok(End::Interrupted),
     };
     match outcome {

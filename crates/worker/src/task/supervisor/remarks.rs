@@ -25,22 +25,22 @@ const ZOMBIES_MIN: u64 = 20;
 pub(super) struct Remarks {
     pub at: Instant,
     said: String,
-    /// Those of the last look, if there was one.
-    ports: Option<Vec<u16>>,
+    /// The ports at the start or at the last check.
+    ports: Vec<u16>,
 }
 
 impl Supervisor {
     /// The container runs.
     pub(super) fn expect_remarks(&mut self) {
-        self.remarks =
-            Some(Remarks { at: Instant::now() + FIRST_LOOK, said: String::new(), ports: None });
+        let (at, ports) = (Instant::now() + FIRST_LOOK, self.published());
+        self.remarks = Some(Remarks { at, said: String::new(), ports });
     }
 
     /// Routes change while a task runs, and whoever has changed one is waiting to hear of its port.
     pub(super) fn look_at_new_ports(&mut self) {
         let published = self.published();
         if let Some(remarks) = &mut self.remarks
-            && remarks.ports.as_ref().is_some_and(|ports| *ports != published)
+            && remarks.ports != published
         {
             remarks.at = Instant::now();
         }
@@ -82,8 +82,8 @@ impl Supervisor {
 
     pub(super) async fn update_remark(&mut self) {
         let Some(mut remarks) = self.remarks.take() else { return };
-        let ports = remarks.ports.insert(self.published());
-        let closed = self.first_closed(ports).await;
+        remarks.ports = self.published();
+        let closed = self.first_closed(&remarks.ports).await;
         let stats = self.stats().await;
         let signal = self.labels.get(UNKNOWN_SIGNAL_LABEL).map(|signal| {
             format!(

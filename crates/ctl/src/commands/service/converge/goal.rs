@@ -29,6 +29,7 @@ pub struct Goal {
     pub(super) may_end: bool,
     /// The wait ends with their URLs.
     pub(super) has_routes: bool,
+    pub(super) routes_before: Vec<pb::Route>,
     /// What the managers found worth saying, until it is said.
     warnings: Cell<Vec<String>>,
 }
@@ -53,6 +54,7 @@ impl Goal {
             is_of_stack: spec.labels.contains_key(LABEL),
             may_end: false,
             has_routes: false,
+            routes_before: Vec::new(),
             warnings: Cell::default(),
         }
     }
@@ -83,7 +85,8 @@ impl Goal {
             rollout: service.rollout.clone(),
             ..Before::default()
         };
-        Self { before, ..Self::created(service.id.clone(), &spec, version) }
+        let routes_before = service.routing.clone().unwrap_or_default().routes;
+        Self { before, routes_before, ..Self::created(service.id.clone(), &spec, version) }
     }
 
     /// The managers are about to update `service`, or have begun to.
