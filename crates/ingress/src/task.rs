@@ -3,7 +3,7 @@
 //! - Nothing was sent, or HTTP/2 says that nothing was looked at: the next task, whatever the method.
 //! - The task closed without a byte: once more, but only GET, HEAD and OPTIONS without a body. A connection that had
 //!   been idle does not use up that try.
-//! - The task refused `Expect` with 417: once more without that header.
+//! - The task refused `Expect` with 417 before it got the body: once more without that header.
 //! - No task is left to try: the request waits, if the service had one recently.
 
 mod balancer;
@@ -58,11 +58,14 @@ impl Outgoing {
         self.upload.is_none() && matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS)
     }
 
-    /// Prepares another try without `Expect`, if the request had it and its body is still available.
+    /// Prepares another try without `Expect`, if the request had it and its body was not sent yet.
+    ///
+    /// Applications also use 417 for their own errors, so a request whose body was sent may have had effects.
     fn withdraw_expectation(&mut self) -> bool {
         let Some(upload) = &self.upload else { return false };
+        let Some(send_body) = upload.continue_callback() else { return false };
         let can_retry = self.headers.remove(header::EXPECT).is_some() && upload.rewind();
-        if can_retry && let Some(send_body) = upload.continue_callback() {
+        if can_retry {
             send_body();
         }
         can_retry

@@ -48,6 +48,20 @@ async fn a_task_that_refuses_the_expectation_gets_the_request_without_it() {
 }
 
 #[tokio::test]
+async fn a_417_after_the_body_does_not_repeat_the_request() {
+    let mut world = world_without_timeout().await;
+    let task = world.played("web", [route("a.test")]).await;
+    let (mut client, mut connection) = world.begin(&task, EXPECTING).await;
+    world.echo_task("web").await;
+    connection.send("HTTP/1.1 100 Continue\n\n").await;
+    assert_eq!(client.head().await.status(), 100);
+    client.send("hi").await;
+    assert_eq!(connection.bytes(2).await, b"hi");
+    connection.send("HTTP/1.1 417 Expectation Failed\nContent-Length: 0\n\n").await;
+    assert_eq!(client.head().await.status(), 417);
+}
+
+#[tokio::test]
 async fn http2_clients_get_interim_responses() {
     let mut world = world_without_timeout().await;
     let task = world.played("web", [route("a.test")]).await;
