@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 
@@ -73,6 +73,10 @@ impl Outgoing {
 
     fn relay_interim_responses(&self, request: &mut Request<UploadBody>) {
         let send_body = self.upload.as_ref().and_then(Upload::continue_callback);
+        if request.headers().contains_key(header::EXPECT) {
+            // A task that refuses the upload may not expect its body, and could take it for another request.
+            request.headers_mut().append(header::CONNECTION, HeaderValue::from_static("close"));
+        }
         let responder = self.responder.clone();
         if send_body.is_none() && responder.is_none() {
             return;

@@ -69,7 +69,9 @@ async fn http2_clients_get_interim_responses() {
     let request = Request::put("http://a.test/").header("expect", "100-continue");
     let (mut response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
     let mut connection = task.accept().await;
-    assert_eq!(connection.head().await.header("expect"), "100-continue");
+    let head = connection.head().await;
+    assert_eq!(head.header("expect"), "100-continue");
+    assert_eq!(head.header("connection"), "close");
     for status in [103, 100] {
         connection.send(&format!("HTTP/1.1 {status} X\nLink: </a>\nKeep-Alive: 1\n\n")).await;
         let interim = soon(poll_fn(|cx| response.poll_informational(cx))).await.unwrap().unwrap();
