@@ -73,7 +73,7 @@ pub struct RetryArgs {
     #[command(flatten)]
     of: Host,
 
-    /// Also replace a certificate that is not due, because its key is no longer secret
+    /// The key is compromised: replace the certificate now, and revoke it at its ACME CA
     #[arg(long)]
     new_key: bool,
 }

@@ -94,8 +94,6 @@ pub struct Revocation {
 pub enum RevocationOutcome {
     Revoked,
     Expired,
-    /// The CA will not revoke the certificate, for this reason.
-    Refused(String),
     /// The attempt failed for this reason, and will be repeated.
     Postponed(String),
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cluster_model::State;
 use cluster_model::alerts::{Warning, WarningKind};
 use cluster_model::ingress::Route;
-use cluster_model::ingress::certificates::{Certificate, Source};
+use cluster_model::ingress::certificates::Certificate;
 
 use super::due::{Issuer, Obstacle, is_due, is_staging, issuer};
 use super::serving_nodes;
@@ -116,7 +116,8 @@ fn certificate_warnings(state: &State, now_ms: u64) -> Vec<Warning> {
         let serving = state.certificates().serving(&route.host);
         let expiring = serving.filter(|(_, it)| ends_soon(it, now_ms));
         let advice = match expiring {
-            Some((name, it)) if it.source == Source::Uploaded => {
+            // A removed upload may still serve, but then the user needs to know why the order fails.
+            Some((name, _)) if issuer(state, route) == Issuer::Nobody => {
                 format!("upload a new one with `clusterctl route cert '{name}'`")
             }
             // The alert about the workers covers all hosts that wait for one.

@@ -233,6 +233,16 @@ fn removed_upload_serves_only_hosts_that_wait_for_a_successor() {
 }
 
 #[test]
+fn warning_about_a_removed_upload_names_the_failure_of_its_order() {
+    let mut leader = with_app();
+    leader.refusal = Some(None);
+    upload_and_retire(&mut leader, APP, 80 * DAY);
+    leader.live(HOUR);
+    let warning = acme::warnings(&leader.state, leader.now_ms).remove(0);
+    assert!(warning.contains("expires in 9 days: no way"), "{warning}");
+}
+
+#[test]
 fn expired_upload_is_removed_at_once() {
     let mut leader = with_app();
     upload_and_retire(&mut leader, APP, 91 * DAY);

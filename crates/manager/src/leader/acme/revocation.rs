@@ -1,6 +1,7 @@
 //! Revokes certificates whose keys are compromised (RFC 8555, section 7.6).
 //!
-//! A revocation stays in the state until the CA has accepted or refused it, so a new leader continues it.
+//! A revocation stays in the state until the CA has accepted it or the certificate has expired. A new leader therefore
+//! continues it, and a refusal remains a warning for as long as the key can be abused.
 
 use std::time::Duration;
 
@@ -42,11 +43,8 @@ async fn revoke_due(context: &Context, accounts: &Accounts) -> bool {
     for revocation in due {
         let host = Host::new(context, &state, revocation.host.clone());
         let outcome = attempt(&host, accounts, revocation).await;
-        if let RevocationOutcome::Refused(reason) | RevocationOutcome::Postponed(reason) = &outcome
-        {
-            tracing::warn!(host = host.name, reason, "failed to revoke a certificate");
-        }
         if let RevocationOutcome::Postponed(reason) = &outcome {
+            tracing::warn!(host = host.name, reason, "failed to revoke a certificate");
             is_complete = false;
             if revocation.problem.as_ref() == Some(reason) {
                 continue;
@@ -76,10 +74,7 @@ async fn attempt(host: &Host, accounts: &Accounts, revocation: &Revocation) -> R
     }
     match result {
         Ok(()) => RevocationOutcome::Revoked,
-        Err(failure) if failure.is_temporary(http.last()) => {
-            RevocationOutcome::Postponed(text(failure))
-        }
-        Err(failure) => RevocationOutcome::Refused(text(failure)),
+        Err(failure) => RevocationOutcome::Postponed(text(failure)),
     }
 }
 

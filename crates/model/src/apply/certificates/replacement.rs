@@ -70,7 +70,6 @@ impl Step<'_> {
         let result = match outcome {
             RevocationOutcome::Revoked => "was revoked".to_owned(),
             RevocationOutcome::Expired => "expired before it was revoked".to_owned(),
-            RevocationOutcome::Refused(reason) => format!("cannot be revoked: {reason}"),
             RevocationOutcome::Postponed(reason) => {
                 return self.edit_issuers(|issuers| {
                     Arc::make_mut(&mut issuers.revocations[position]).problem =

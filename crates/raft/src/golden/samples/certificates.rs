@@ -118,7 +118,6 @@ pub fn rotation_commands() -> Vec<(&'static str, Command)> {
         ("certificate-replace-key", CertificateChange::ReplaceKey { host: PUBLIC.into() }),
         ("revocation-done", record(RevocationOutcome::Revoked)),
         ("revocation-expired", record(RevocationOutcome::Expired)),
-        ("revocation-refused", record(RevocationOutcome::Refused("why".into()))),
         ("revocation-postponed", record(RevocationOutcome::Postponed("why".into()))),
     ];
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
