@@ -11,6 +11,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::spec::{FailureAction, Protocol, UpdatePolicy};
+use crate::task::condition::OpenPorts;
 use crate::understanding::KNOWS_ROLLOUT_GATES;
 use crate::{Observed, Service, State, Task};
 
@@ -52,23 +53,31 @@ impl RolloutGate {
         let sample = state.tasks_of_service(service.id).take(SAMPLE_SIZE);
         let old: Vec<&Task> =
             state.tasks_of_slot(service.id, task.slot).chain(sample).filter(is_old).collect();
-        // Conditions of stopped tasks do not cover ports that were added later, so the latest report decides.
-        let was_open = |port: &u16| {
-            let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
-            let latest = checked.max_by_key(|old| (old.is_up(), old.version));
-            latest.is_some_and(|old| old.open_ports().contains(*port))
-        };
+        // Only the latest of the stopped tasks counts. Earlier ones do not cover ports that were added since, and have no
+        // conditions at all if their worker stopped them before it was upgraded.
+        let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
+        let latest = checked.max_by_key(|old| (old.is_up(), old.version));
+        let mut current = old.iter().filter(|old| old.is_up()).chain(latest);
+        let open = latest.map_or(OpenPorts::Only(Vec::new()), |old| old.open_ports());
+        let was_open = |port: &u16| open.contains(*port);
         let old_host_ports = service.task_spec(rollout.from).map_or(&[][..], |it| &it.host_ports);
         let host_ports =
             service.spec.task.host_ports.iter().filter(|it| old_host_ports.contains(it));
         let published = service.ports.iter().map(|port| (port.protocol, port.target));
         let published = published.chain(host_ports.map(|port| (port.protocol, port.target)));
         let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
+        let mut routed = service.route_ports();
+        if let OpenPorts::Only(open) = &open
+            && routed.contains(&0)
+        {
+            // Any of these may be the image's default port. The worker knows which, and ignores the others.
+            routed.extend(open.iter().filter(|port| published.clone().all(|(_, it)| it != **port)));
+        }
         let has_default_deadline =
             policy.progress_deadline_ms == UpdatePolicy::default().progress_deadline_ms;
         Some(Self {
-            requires_health: old.iter().any(|old| old.was_healthy()),
-            routed_ports: service.route_ports().into_iter().filter(was_open).collect(),
+            requires_health: current.any(|old| old.was_healthy()),
+            routed_ports: routed.into_iter().filter(was_open).collect(),
             published_ports: published.map(|(_, port)| port).filter(was_open).collect(),
             timeout_ms: policy.progress_deadline_ms,
             idle_timeout_ms: has_default_deadline.then_some(IDLE_TIMEOUT_MS),

@@ -1,9 +1,11 @@
 //! Rollout gates: their requirements, and rollouts of tasks that run long before they are ready.
 
+use cluster_model::command::ServiceChange;
+use cluster_model::ingress::{Route, Routing};
 use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::spec::{FailureAction, Order, PortSpec, UpdatePolicy};
 use cluster_model::task::condition::FAILED_GATE;
-use cluster_model::{Command, Observed, RolloutState, ServiceId, StatusReport};
+use cluster_model::{Availability, Command, Observed, RolloutState, ServiceId, StatusReport};
 
 use crate::world::{CRASH, UNREADY, World, spec};
 
@@ -56,6 +58,40 @@ fn a_gate_requires_only_the_checks_and_ports_that_worked_before() {
             "{message}"
         );
     }
+}
+
+#[test]
+fn an_earlier_task_without_conditions_does_not_prove_that_a_check_works() {
+    let (mut world, web) = world(1, UpdatePolicy::default());
+    let drained = world.holder(web, 1).node.expect("a node");
+    world.availability(drained, Availability::Drain);
+    world.live(10_000);
+    assert!(world.tasks(web).iter().any(|task| task.status.state == Observed::Shutdown));
+    report(&mut world, web, 1, Observed::Running, "unhealthy: exit code 127");
+    world.set_image(web, UNREADY);
+    world.plan();
+    assert!(!newest_gate(&world, web).expect("a gate").requires_health);
+}
+
+#[test]
+fn an_unused_published_port_does_not_exempt_the_default_port_of_a_route() {
+    let (mut world, web, mut spec) = (World::with_nodes(1), ServiceId(1), spec("web", 1));
+    spec.ports = vec![PortSpec::new(9229, 9229)];
+    let create = Command::WriteRoutedService {
+        volumes: Vec::new(),
+        contents: Vec::new(),
+        service: ServiceChange::Create { id: web, spec: spec.into() },
+        after: Vec::new(),
+        routing: Routing { routes: vec![Route::new("example.com")], scaling: None },
+        at_ms: 0,
+    };
+    world.apply(create).expect("created");
+    world.settle();
+    let closed = "port 9229 is published, but nothing listens on it (its programs listen on 3000)";
+    report(&mut world, web, 1, Observed::Running, closed);
+    world.set_image(web, UNREADY);
+    world.plan();
+    assert_eq!(newest_gate(&world, web).expect("a gate").routed_ports, [3000]);
 }
 
 #[test]
