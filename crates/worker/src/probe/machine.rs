@@ -78,7 +78,9 @@ impl Machine {
         };
         let (startup, liveness, readiness) = (None, None, None);
         let mut machine = Self { startup, liveness, readiness, standing, reason: None, plan };
-        machine.begin_others(now_ms, Track::passed_before);
+        // A task that is kept while unhealthy may be ready although its check has never passed. It must stay ready.
+        let is_unproven = ready && machine.plan.ends_nothing;
+        machine.begin_others(now_ms, if is_unproven { Track::new } else { Track::passed_before });
         machine
     }
 

@@ -160,6 +160,21 @@ fn liveness_does_not_wait_for_readiness() {
 }
 
 #[test]
+fn an_adopted_task_whose_check_never_passed_keeps_its_connections() {
+    let (given_up, not_ready) =
+        (Standing::GivenUp("refused".into()), Standing::NotReady("refused".into()));
+    for (was_ready, passes_first, expected) in
+        [(true, false, &given_up), (true, true, &not_ready), (false, false, &not_ready)]
+    {
+        let plan = plan(None, Some(probe(1000, 2, 0)), None).that_ends_nothing();
+        let (mut machine, mut now) = (Machine::adopted(plan, 5000, was_ready), 5000);
+        run(&mut machine, &mut now, 7000, |_, _| passes_first);
+        run(&mut machine, &mut now, 20_000, |_, _| false);
+        assert_eq!(machine.standing(), *expected);
+    }
+}
+
+#[test]
 fn an_adopted_task_does_not_start_again() {
     let all = plan(Some(probe(1000, 5, 0)), Some(probe(1000, 2, 60_000)), None);
     let mut machine = Machine::adopted(all, 5000, true);
