@@ -71,6 +71,10 @@ fn evaluate(state: &State, observed: &Observations) -> Vec<Warning> {
     all.extend(routes::warnings(state));
     all.extend(acme::typed_warnings(state, now.date_ms));
     all.extend(warnings::of_settings(settings, volumes, now.ms));
+    // A failure replaces the warning that the backup is overdue, but does not resolve it.
+    if all.iter().any(|it| it.kind == WarningKind::StateBackupFailed) {
+        all.extend(last_known(state, WarningKind::StateBackupOverdue, ""));
+    }
     for volume in volumes {
         all.extend(volume.parts.iter().flat_map(|it| warnings::of_part(volume, it, now.ms)));
         all.extend(space::of_volume(state, volume));

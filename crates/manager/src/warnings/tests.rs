@@ -5,8 +5,9 @@ mod table;
 
 use cluster_model::alerts::Phase::{self, Began, Ended};
 use cluster_model::alerts::{AlertChange, Message, Record, Trouble, WarningKind as W};
+use cluster_model::ingress::Route;
 use cluster_model::spec::Overlap;
-use cluster_model::{Observed, StatusReport, Task};
+use cluster_model::{Observed, ServiceId, StatusReport, Task, testing};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::alerts::Lookout;
 
@@ -59,6 +60,38 @@ fn expiry_of_a_certificate_is_sent_and_does_not_resolve_the_earlier_warning() {
         kinds(&f.run(60)),
         [(Ended, Some(W::CertificateExpired)), (Ended, Some(W::CertificateExpiring))]
     );
+}
+
+#[test]
+fn failed_state_backup_does_not_resolve_the_overdue_one() {
+    let mut f = Fixture::new(&[]);
+    for kind in [W::StateBackupOverdue, W::StateBackupFailed] {
+        assert_eq!(kinds(&switch(&mut f, kind, true)), [(Began, Some(kind))]);
+    }
+    warning_row(W::StateBackupOverdue)(&mut f, false);
+    switch(&mut f, W::StateBackupFailed, false);
+    assert!(f.state.monitoring().alerts.troubles.is_empty());
+}
+
+#[test]
+fn unused_published_port_does_not_hide_the_closed_port_of_a_route() {
+    const REMARK: &str =
+        "port 9229 is published, but nothing listens on it (its programs listen on 3000)";
+    let mut f = Fixture::new(&[]);
+    let route = |(host, port)| Route { port, ..Route::new(host) };
+    let routes = [("closed.internal", 4000), ("open.internal", 3000)].map(route);
+    f.fault = Some(|_, it| {
+        (it.state, it.ready, it.message) = (Observed::Running, true, Some(REMARK.into()));
+    });
+    f.routed(ServiceId(9), testing::service("api", 1), routes.into());
+    f.run(120);
+    let alerts = &f.state.monitoring().alerts;
+    let is_reported = |host: &str| {
+        alerts
+            .open_warning(W::RoutePortClosed, &format!("{host}{}", Route::new(host).path))
+            .is_some()
+    };
+    assert_eq!(["closed.internal", "open.internal"].map(is_reported), [true, false]);
 }
 
 #[test]

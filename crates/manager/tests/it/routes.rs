@@ -86,9 +86,10 @@ async fn the_list_names_a_wrong_port_and_a_circle_of_redirects() {
     let mut session = cluster.worker("worker-1").await.ready(&cluster.managers[0]).await;
     let task = session.run(1).await.remove(0);
     let circle = "its redirects lead back to it; remove one of them";
+    let other = "nothing listens on port 8080: give the route `port=3000`";
     for (readiness, port, wanted) in [
-        (1, 80, ["nothing listens on port 80: give the route `port=3000`", ""]),
-        (2, 8080, ["", "nothing listens on port 8080: give the route `port=3000`"]),
+        (1, 80, ["nothing listens on port 80: give the route `port=3000`", other]),
+        (2, 8080, ["", other]),
     ] {
         let message = format!(
             "port {port} is published, but nothing listens on it in the container (its programs \
