@@ -47,7 +47,11 @@ pub(crate) fn is_at_rest(state: &State, service: &Service, calm: bool) -> bool {
     let unbound = || state.tasks_of_service(service.id).any(|task| state.has_unbound_volume(task));
     // What waits for a node may wait for its data to get to one.
     let waits = || state.tasks_of_service(service.id).any(|task| task.node.is_none());
-    let moves = || state.transfers().next().is_some();
+    let moves = || {
+        let names = spec.into_iter().flat_map(|spec| spec.volumes());
+        let mut volumes = names.filter_map(|name| state.volume(name));
+        volumes.any(|volume| volume.parts.values().any(|part| part.transfer.is_some()))
+    };
     let closed = || {
         let mut tasks = state.tasks_of_service(service.id);
         state.has_had_protection()

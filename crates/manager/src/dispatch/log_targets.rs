@@ -83,7 +83,15 @@ fn order(state: &State, name: &str, target: &LogTarget) -> pb::LogOrder {
     let mut filter = filter_to_pb(&spec.filter);
     add_launches(state, &mut filter.services);
     add_launches(state, &mut filter.excluded);
-    filter.excluded.extend(target.own_services(state));
+    // This runs at each write, so all services are searched only if one has the target's host or port.
+    let is_in_use = target.address().is_some_and(|address| {
+        state.routes_of_host(&address.host).next().is_some()
+            || state.port_owner(address.port).is_some()
+            || state.any_host_port_owner(address.port.into()).is_some()
+    });
+    if target.is_service || is_in_use {
+        filter.excluded.extend(target.own_services(state));
+    }
     let secret = spec.header_secret.as_ref().and_then(|name| state.file(FileKind::Secret, name));
     let headers = secret.and_then(|secret| secret.contents.values().next_back());
     let port = || target.address().and_then(|address| log_target::published_port(state, &address));

@@ -1,5 +1,6 @@
 //! Compares each new view with the last one, marks what sessions have to look at, and publishes endpoints.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ pub async fn run(dispatch: Arc<Dispatch>) {
     let mut last = State::default();
     // When the next delta of endpoints may be sent, and whether one waits for that.
     let (mut next_delta, mut delta_waits) = (Instant::now(), false);
+    // The volumes with a restore in progress. Searching for them would visit all volumes at each write.
+    let mut restoring = BTreeSet::new();
     loop {
         tokio::select! {
             changed = feed.changed() => if changed.is_err() { return },
@@ -33,7 +36,17 @@ pub async fn run(dispatch: Arc<Dispatch>) {
         let state = dispatch.raft.view().state;
         let changes = state.changes(&last);
         dispatch.counts.follow(&last, &state, &changes);
-        route(&dispatch, &last, &state, &changes);
+        let had_restores = !restoring.is_empty();
+        for name in &changes.volumes {
+            match state
+                .volume(name)
+                .is_some_and(|it| it.parts.values().any(|part| part.restore.is_some()))
+            {
+                true => restoring.insert(name.clone()),
+                false => restoring.remove(name),
+            };
+        }
+        route(&dispatch, &last, &state, &changes, had_restores || !restoring.is_empty());
         let now = Instant::now();
         delta_waits = now < next_delta && dispatch.endpoints.is_behind(&state);
         if !delta_waits {
@@ -45,7 +58,7 @@ pub async fn run(dispatch: Arc<Dispatch>) {
     }
 }
 
-fn route(dispatch: &Dispatch, old: &State, new: &State, changes: &Changes) {
+fn route(dispatch: &Dispatch, old: &State, new: &State, changes: &Changes, has_restores: bool) {
     let sessions = &dispatch.sessions;
     for change in changes.tasks.iter().filter(|change| change.assignment) {
         if let Some(node) = change.node.filter(|_| !is(Mutant::LostWakeUp)) {
@@ -66,7 +79,8 @@ fn route(dispatch: &Dispatch, old: &State, new: &State, changes: &Changes) {
     }
     if new.has_had_protection() {
         // Orders name other nodes' addresses, the tasks that make or read dumps, and credentials.
-        volumes::wake_protected(old, new, changes).for_each(|node| sessions.wake(node));
+        volumes::wake_protected(old, new, changes, has_restores)
+            .for_each(|node| sessions.wake(node));
     }
     for state in [old, new] {
         let discards = state.discards().filter(|_| changes.discards).map(|(node, _)| node);

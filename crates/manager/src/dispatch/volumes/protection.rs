@@ -206,14 +206,19 @@ fn repository_for_restore(
 }
 
 /// Nodes whose orders may have changed although their volumes have not.
-pub fn wake_protected(old: &State, new: &State, changes: &Changes) -> impl Iterator<Item = NodeId> {
+pub fn wake_protected(
+    old: &State,
+    new: &State,
+    changes: &Changes,
+    has_restores: bool,
+) -> impl Iterator<Item = NodeId> {
     let credentials = |state: &State| {
         let name = &state.data_settings().backup_credentials;
         state.file(FileKind::Secret, name).map(|secret| (secret.id, secret.newest()))
     };
     let has_other_credentials = credentials(old) != credentials(new);
     let mut nodes = BTreeSet::new();
-    for state in [old, new] {
+    for state in [old, new].into_iter().filter(|_| has_restores) {
         nodes.extend(isolation::nodes_with_changed_peers(state, changes));
     }
     let changed = changes.tasks.iter().filter_map(|change| new.task(change.task));
