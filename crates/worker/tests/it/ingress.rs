@@ -35,6 +35,9 @@ async fn serving(door: &mut Door) -> (Session, i32) {
 }
 
 async fn trouble(session: &mut Session, wanted: impl Fn(&str) -> bool) -> String {
+    if let Some(latest) = session.ingress_trouble.take().filter(|it| wanted(it)) {
+        return latest;
+    }
     let pick = |told| match told {
         Told::IngressStatus(status) if wanted(&status.trouble) => Some(status.trouble),
         _ => None,

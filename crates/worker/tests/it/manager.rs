@@ -36,6 +36,8 @@ pub struct Session {
     heard: Vec<pb::TaskReport>,
     /// Sequence of the last message with reports, 0 if it was answered.
     unanswered: u64,
+    /// The latest trouble of the ingress, even if the test was waiting for another message.
+    pub ingress_trouble: Option<String>,
 }
 
 impl Session {
@@ -53,6 +55,9 @@ impl Session {
         let next = async {
             loop {
                 let told = self.told.recv().await.expect("the worker closed the session");
+                if let Told::IngressStatus(status) = &told {
+                    self.ingress_trouble = Some(status.trouble.clone());
+                }
                 if let Some(found) = pick(told) {
                     return found;
                 }
@@ -372,8 +377,15 @@ impl pb::dispatcher_server::Dispatcher for Service {
                 }
             }
         });
-        let session =
-            Session { told, says, assignments: 0, term: 1, heard: Vec::new(), unanswered: 0 };
+        let session = Session {
+            told,
+            says,
+            assignments: 0,
+            term: 1,
+            heard: Vec::new(),
+            unanswered: 0,
+            ingress_trouble: None,
+        };
         self.0.sessions.send(session).await.map_err(|_| Status::unavailable("over"))?;
         Ok(Response::new(Box::pin(ReceiverStream::new(outbound))))
     }
