@@ -13,10 +13,12 @@ use serde::{Deserialize, Serialize};
 use crate::spec::{FailureAction, Protocol, UpdatePolicy};
 use crate::task::condition::OpenPorts;
 use crate::understanding::KNOWS_ROLLOUT_GATES;
-use crate::{Observed, Service, State, Task};
+use crate::{Observed, RolloutKind, Service, State, Task};
 
 /// The default of [`RolloutGate::idle_timeout_ms`].
 const IDLE_TIMEOUT_MS: u64 = 90_000;
+/// With a lower CPU limit, a busy task cannot be distinguished from an idle one.
+const MEASURABLE_CPU_NANOS: u64 = 100_000_000;
 /// The number of tasks of other slots that are examined. Replicas are alike, and a service may have thousands.
 const SAMPLE_SIZE: usize = 16;
 
@@ -56,7 +58,9 @@ impl RolloutGate {
         // Only the latest of the stopped tasks counts. Earlier ones do not cover ports that were added since, and have no
         // conditions at all if their worker stopped them before it was upgraded.
         let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
-        let latest = checked.max_by_key(|old| (old.is_up(), old.version));
+        // A running task that listens is preferred, because another one may still be starting after a failed update.
+        let listens = |old: &Task| old.is_up() && old.open_ports() == OpenPorts::All;
+        let latest = checked.max_by_key(|old| (listens(old), old.is_up(), old.version));
         let mut current = old.iter().filter(|old| old.is_up()).chain(latest);
         let open = latest.map_or(OpenPorts::Only(Vec::new()), |old| old.open_ports());
         let was_open = |port: &u16| open.contains(*port);
@@ -75,12 +79,15 @@ impl RolloutGate {
         }
         let has_default_deadline =
             policy.progress_deadline_ms == UpdatePolicy::default().progress_deadline_ms;
+        let is_throttled = (1..MEASURABLE_CPU_NANOS).contains(&service.spec.task.limits.cpu_nanos);
         Some(Self {
-            requires_health: current.any(|old| old.was_healthy()),
+            // A rollback must be able to return to a revision whose check never worked.
+            requires_health: rollout.kind == RolloutKind::Update
+                && current.any(|old| old.was_healthy()),
             routed_ports: routed.into_iter().filter(was_open).collect(),
             published_ports: published.map(|(_, port)| port).filter(was_open).collect(),
             timeout_ms: policy.progress_deadline_ms,
-            idle_timeout_ms: has_default_deadline.then_some(IDLE_TIMEOUT_MS),
+            idle_timeout_ms: (has_default_deadline && !is_throttled).then_some(IDLE_TIMEOUT_MS),
             monitor_ms: policy.monitor_ms,
         })
     }

@@ -158,3 +158,34 @@ fn a_completed_automatic_rollback_names_its_cause() {
         assert!(message.ends_with("of slot 1: exit code 1"), "{message}");
     }
 }
+
+#[test]
+fn an_old_task_that_is_still_starting_does_not_lift_the_gate() {
+    let (mut world, web) = world(2, UpdatePolicy::default());
+    report(
+        &mut world,
+        web,
+        1,
+        Observed::Running,
+        "port 80 is published, but nothing listens on it",
+    );
+    world.set_image(web, UNREADY);
+    world.plan();
+    assert_eq!(newest_gate(&world, web).expect("a gate").published_ports, [80, 443]);
+}
+
+#[test]
+fn throttled_tasks_have_no_idle_timeout_and_rollbacks_require_only_ports() {
+    let (mut world, web) = world(1, UpdatePolicy::default());
+    world.update(web, |spec| spec.task.limits.cpu_nanos = 30_000_000);
+    world.plan();
+    assert_eq!(newest_gate(&world, web).expect("a gate").idle_timeout_ms, None);
+    world.settle_through_waits();
+    world.roll_back(web).expect("rolled back");
+    world.plan();
+    let service = world.state.service(web).expect("the service");
+    let mut tasks = world.tasks(web).into_iter();
+    let gate =
+        tasks.find_map(|task| RolloutGate::for_task(&world.state, service, task)).expect("a gate");
+    assert_eq!((gate.requires_health, gate.published_ports), (false, vec![80, 443]));
+}

@@ -30,8 +30,7 @@ pub(super) async fn verify(
     let kind = WarningKind::RoutePortClosed;
     let routes = read(client, &goal.id).await?.routing.unwrap_or_default().routes;
     let moved = routes.into_iter().filter(has_moved);
-    let moved: Vec<String> =
-        moved.map(|route| kind.object(&(route.host + &route.path))).collect();
+    let moved: Vec<String> = moved.map(|route| kind.object(&(route.host + &route.path))).collect();
     if moved.is_empty() {
         return Ok(());
     }
