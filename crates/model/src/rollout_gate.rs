@@ -50,7 +50,7 @@ impl RolloutGate {
         }
         let is_old = |old: &&Task| {
             let is_replaced = old.revision == rollout.from || task.extras.beside == Some(old.id);
-            is_replaced && old.revision != rollout.to && has_known_conditions(state, old)
+            is_replaced && old.revision != rollout.to && is_comparable(state, old)
         };
         let sample = state.tasks_of_service(service.id).take(SAMPLE_SIZE);
         let old: Vec<&Task> =
@@ -60,13 +60,16 @@ impl RolloutGate {
         let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
         // A running task that listens is preferred, because another one may still be starting after a failed update.
         let listens = |old: &Task| old.is_up() && old.open_ports() == OpenPorts::All;
-        let latest = checked.max_by_key(|old| (listens(old), old.is_up(), old.version));
+        let is_reported = |old: &Task| old.status.state != Observed::Lost;
+        let latest =
+            checked.max_by_key(|old| (listens(old), old.is_up(), is_reported(old), old.version));
         let mut current = old.iter().filter(|old| old.is_up()).chain(latest);
         let open = latest.map_or(OpenPorts::Only(Vec::new()), |old| old.open_ports());
         let was_open = |port: &u16| open.contains(*port);
         let old_host_ports = service.task_spec(rollout.from).map_or(&[][..], |it| &it.host_ports);
-        let host_ports =
-            service.spec.task.host_ports.iter().filter(|it| old_host_ports.contains(it));
+        let host_ports = service.spec.task.host_ports.iter().filter(|it| {
+            old_host_ports.iter().any(|old| (old.target, old.protocol) == (it.target, it.protocol))
+        });
         let published = service.ports.iter().map(|port| (port.protocol, port.target));
         let published = published.chain(host_ports.map(|port| (port.protocol, port.target)));
         let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
@@ -94,9 +97,11 @@ impl RolloutGate {
 }
 
 /// Under `stop-first` the old task may be stopped already. Only newer workers repeat its conditions in the last report.
-fn has_known_conditions(state: &State, task: &Task) -> bool {
+/// A lost task has no conditions, and is assumed to have worked, so that the loss of a node does not lift the gate.
+fn is_comparable(state: &State, task: &Task) -> bool {
     let node = task.node.and_then(|node| state.node(node));
     let keeps_them = node.is_some_and(|it| it.description.understands() >= KNOWS_ROLLOUT_GATES);
     let observed = task.status.state;
-    observed == Observed::Running || (observed == Observed::Shutdown && keeps_them)
+    matches!(observed, Observed::Running | Observed::Lost)
+        || (observed == Observed::Shutdown && keeps_them)
 }

@@ -188,13 +188,16 @@ impl Service {
     /// message loses the cause when the rollback completes, so it is taken from the service's history.
     pub fn rollout_message(&self) -> &str {
         let Some(rollout) = &self.rollout else { return "" };
-        let is_automatic = rollout.kind == RolloutKind::Rollback && self.previous.is_none();
-        if !is_automatic || !rollout.state.is_over() {
-            return &rollout.message;
-        }
-        let prefix = Self::rollback_note(rollout.to, "");
-        let cause = self.events.iter().rev().find_map(|event| event.text.strip_prefix(&prefix));
-        cause.unwrap_or(&rollout.message)
+        let rollback = self.automatic_rollback().filter(|_| rollout.state.is_over());
+        rollback.map_or(&*rollout.message, |(_, cause)| cause)
+    }
+
+    /// If the update policy began the last rollout as a rollback, returns the time and the cause.
+    pub fn automatic_rollback(&self) -> Option<(u64, &str)> {
+        let is_automatic =
+            |it: &&Rollout| it.kind == RolloutKind::Rollback && self.previous.is_none();
+        let prefix = Self::rollback_note(self.rollout.as_ref().filter(is_automatic)?.to, "");
+        self.events.iter().rev().find_map(|it| Some((it.at_ms, it.text.strip_prefix(&prefix)?)))
     }
 
     /// The entry in the history for an automatic rollback.

@@ -43,14 +43,15 @@ fn kept(view: &StageView<'_>) -> usize {
 }
 
 /// The oldest tasks beyond what is kept. What still decides something stays: tasks that are not
-/// over or not dealt with, the ones that say the slot is spent or done, and the first that failed in
-/// the present rollout.
+/// over or not dealt with, the ones that say the slot is spent or done, the first that failed in
+/// the present rollout, and the one from which its gate is derived.
 fn surplus<'a>(view: &StageView<'a>, slot: &Slot<'a>, kept: usize) -> Vec<&'a Task> {
     let telling = [
         slot.exhausted(),
         slot.completed(view.service.revision),
         view.done(slot),
         rollout::first_failure(view, slot),
+        rollout::gate_baseline(view, slot),
     ];
     let tells = |task: &Task| telling.iter().flatten().any(|telling| telling.id == task.id);
     let (mut history, live): (Vec<&Task>, Vec<&Task>) = slot.tasks().partition(|task| {

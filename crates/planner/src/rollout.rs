@@ -80,6 +80,13 @@ fn unfinished<'a>(view: &StageView<'a>) -> Option<&'a Rollout> {
     view.service.rollout.as_ref().filter(|rollout| !rollout.state.is_over())
 }
 
+/// The slot's last task that ran the previous revision. The history keeps it, because gates compare new tasks with it.
+pub(crate) fn gate_baseline<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+    let from = unfinished(view)?.from;
+    let ran = |task: &&Task| task.revision == from && (task.was_healthy() || task.is_unhealthy());
+    slot.tasks().filter(ran).max_by_key(|task| task.version)
+}
+
 /// Slots may move.
 fn moves(view: &StageView<'_>) -> bool {
     match state(view) {

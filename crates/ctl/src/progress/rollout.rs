@@ -4,6 +4,8 @@ use cluster_pb::types::v1 as pb;
 
 use super::ProgressVerdict;
 
+const ROLLED_BACK: &str = "the service is as it was before the change, except for settings such as replicas, routes and published ports";
+
 /// The service before the change that is waited for.
 #[derive(Clone, Debug, Default)]
 pub struct Before {
@@ -75,10 +77,12 @@ impl Moving {
             }
             _ => return None,
         };
-        Some(match self.is_new() {
+        // A repeated command joins a rollout that is under way, and shares its failure.
+        let was_running = self.before.rollout.as_ref().is_some_and(|it| it.state == "running");
+        Some(match self.is_new() || (was_running && rollout.state == "paused") {
             true => {
                 let ways_on = match rollout.state.as_str() {
-                    "completed" => "the service is as it was before the change".to_owned(),
+                    "completed" => ROLLED_BACK.to_owned(),
                     _ => self.ways_on(kind),
                 };
                 ProgressVerdict::Failing { reason, ways_on: Some(ways_on) }
@@ -109,5 +113,22 @@ impl Moving {
             }
             _ => String::new(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_fails_with_a_rollout_that_was_already_running() {
+        let rollout = |state: &str| Some(pb::Rollout { state: state.into(), ..Default::default() });
+        let verdict = |before| {
+            let mut moving = Moving::new(Before { rollout: rollout(before), ..Before::default() });
+            moving.observe(&pb::Service { rollout: rollout("paused"), ..Default::default() });
+            moving.verdict()
+        };
+        assert!(matches!(verdict("running"), Some(ProgressVerdict::Failing { .. })));
+        assert!(matches!(verdict("paused"), Some(ProgressVerdict::StillPaused { .. })));
     }
 }

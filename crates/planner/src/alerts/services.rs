@@ -273,7 +273,8 @@ pub(super) fn waits(look: Look<'_>, service: &Service, slots: &Slots<'_>) -> Opt
 fn update(state: &State, service: &Service, last_failed: Option<&Task>) -> Option<Finding> {
     let rollout = service.rollout.as_ref()?;
     // A user's rollback leaves a way back, and a later change shows that a user has seen it.
-    let is_by_policy = service.previous.is_none() && service.updated_at_ms <= rollout.started_at_ms;
+    let is_by_policy =
+        service.automatic_rollback().is_some_and(|(at_ms, _)| service.updated_at_ms <= at_ms);
     let (revision, what) = match (rollout.kind, rollout.state) {
         (RolloutKind::Update, RolloutState::Paused) => (rollout.to, "paused its update to"),
         (RolloutKind::Rollback, RolloutState::Paused) => (rollout.to, "paused its rollback to"),

@@ -95,12 +95,15 @@ fn an_unused_published_port_does_not_exempt_the_default_port_of_a_route() {
 }
 
 #[test]
-fn a_second_bad_release_is_compared_with_the_last_good_one() {
+fn repeated_bad_releases_are_compared_with_the_last_good_one() {
     let (mut world, web) = world(1, UpdatePolicy::default());
     world.set_image(web, UNREADY);
     world.live(1_000);
-    world.update(web, |spec| spec.task.force_update += 1);
-    world.live(1_000);
+    // These are more releases than the history of a slot keeps.
+    for _ in 0..7 {
+        world.update(web, |spec| spec.task.force_update += 1);
+        world.live(1_000);
+    }
     assert!(newest_gate(&world, web).expect("a gate").requires_health);
     world.update(web, |spec| spec.update.failure_action = FailureAction::Continue);
     assert_eq!(newest_gate(&world, web), None);
@@ -188,4 +191,15 @@ fn throttled_tasks_have_no_idle_timeout_and_rollbacks_require_only_ports() {
     let gate =
         tasks.find_map(|task| RolloutGate::for_task(&world.state, service, task)).expect("a gate");
     assert_eq!((gate.requires_health, gate.published_ports), (false, vec![80, 443]));
+}
+
+#[test]
+fn the_loss_of_the_only_old_task_does_not_lift_the_gate() {
+    let (mut world, web) =
+        world(1, UpdatePolicy { order: Order::StartFirst, ..UpdatePolicy::default() });
+    world.set_image(web, UNREADY);
+    world.live(1_000);
+    world.ends(world.running(web)[0].id, Observed::Lost);
+    world.live(1_000);
+    assert_eq!(newest_gate(&world, web).expect("a gate").published_ports, [80, 443]);
 }

@@ -28,10 +28,11 @@ pub(super) async fn verify(
         before.any(|old| (&old.host, &old.path) == (&new.host, &new.path) && old.port != new.port)
     };
     let kind = WarningKind::RoutePortClosed;
-    let routes = read(client, &goal.id).await?.routing.unwrap_or_default().routes;
+    let service = read(client, &goal.id).await?;
+    let routes = service.routing.unwrap_or_default().routes;
     let moved = routes.into_iter().filter(has_moved);
     let moved: Vec<String> = moved.map(|route| kind.object(&(route.host + &route.path))).collect();
-    if moved.is_empty() {
+    if moved.is_empty() || service.desired == 0 {
         return Ok(());
     }
     let (started, mut is_announced) = (Instant::now(), false);
@@ -42,7 +43,7 @@ pub(super) async fn verify(
             warnings.iter().find(|it| it.kind == kind.name() && moved.contains(&it.object));
         let Some(closed) = closed else { return Ok(()) };
         if started.elapsed() >= timeout {
-            let hint = "the route keeps its new port; correct the port or the program, and repeat the command";
+            let hint = "the route keeps its new port, and stays down until you correct the port or the program";
             return Err(Error::refused(&closed.text).hint(hint));
         }
         if !std::mem::replace(&mut is_announced, true) {
