@@ -174,7 +174,7 @@ impl Proxy {
     }
 }
 
-fn is_public(address: &str, spec: &pb::ServiceSpec) -> bool {
+pub fn is_public(address: &str, spec: &pb::ServiceSpec) -> bool {
     let Some((host, port)) = address.trim_end_matches("/tcp").rsplit_once(':') else {
         return false;
     };

@@ -5,7 +5,7 @@
 use cluster_model::ingress::AcmeSettings;
 use cluster_pb::types::v1 as pb;
 
-use super::proxy::uses_host_network;
+use super::proxy::{is_public, uses_host_network};
 use crate::stack::routes::is_web_port;
 
 /// Describes each such setting, with its replacement if there is one. Values are omitted, because they may be secret.
@@ -18,11 +18,32 @@ pub fn describe(settings: &[(String, String)], spec: &pb::ServiceSpec) -> Vec<St
             found.push(format!("`--{key}`{advice}"));
         }
     }
-    let publishes = |number| spec.ports.iter().any(|it| is_web_port(it) && it.published == number);
+    let publishes = |number| match uses_host_network(spec) {
+        true => {
+            settings.iter().filter_map(|(key, value)| entry_address(key, value)).any(|address| {
+                is_public(address, spec)
+                    && address.trim_end_matches("/tcp").ends_with(&format!(":{number}"))
+            })
+        }
+        false => spec.ports.iter().any(|it| is_web_port(it) && it.published == number),
+    };
     if publishes(443) && !publishes(80) {
         found.push("port 443 without port 80 (routes need port 80 for certificates)".to_owned());
     }
     found
+}
+
+/// Returns the address that a setting gives to an entry point.
+fn entry_address<'a>(key: &str, value: &'a str) -> Option<&'a str> {
+    match key.split('.').collect::<Vec<_>>()[..] {
+        ["entrypoints", _, "address"] => Some(value),
+        // Traefik 1 writes `Name:https Address::443 TLS`.
+        ["entrypoints"] => {
+            let mut words = value.split_whitespace().filter_map(|word| word.split_once(':'));
+            words.find(|(name, _)| name.eq_ignore_ascii_case("address")).map(|(_, address)| address)
+        }
+        _ => None,
+    }
 }
 
 fn is_harmless(key: &[&str], value: &str, spec: &pb::ServiceSpec) -> bool {
@@ -40,11 +61,10 @@ fn is_harmless(key: &[&str], value: &str, spec: &pb::ServiceSpec) -> bool {
         | ["entrypoints", _, "http3", ..]
         | ["experimental", "http3"]
         | ["retry", ..] => true,
-        // Traefik 1 writes `Name:https Address::443 TLS`. `Proxy::read` evaluates the other words.
-        ["entrypoints"] => !value.to_ascii_lowercase().split_whitespace().any(|word| {
-            word.strip_prefix("address:").is_some_and(|it| is_published_at_other_port(it, spec))
-        }),
-        ["entrypoints", _, "address"] => !is_published_at_other_port(value, spec),
+        // `Proxy::read` evaluates the other words of Traefik 1's entry points.
+        ["entrypoints"] | ["entrypoints", _, "address"] => {
+            !entry_address(&key.join("."), value).is_some_and(|it| is_published_at_other_port(it, spec))
+        }
         ["entrypoints", _, "forwardedheaders" | "proxyprotocol", "insecure"]
         | ["serverstransport", "insecureskipverify"] => is_off,
         ["certificatesresolvers", _, "acme", rest @ ..] | ["acme", rest @ ..] => match rest {

@@ -109,6 +109,18 @@ fn with_flags(flags: &str) -> String {
     FILE.replace("--providers.docker", &format!("--providers.docker, {flags}"))
 }
 
+/// Returns a file whose Traefik listens in the host's network, on port 443 and on `address`.
+fn in_host_network(address: &str) -> String {
+    let text = FILE.replace("ports: ['80:80', '443:443']", "network_mode: host");
+    text.replace("=:80", &format!("={address}")).replace(":8443", ":443")
+}
+
+#[test]
+fn traefik_on_both_ports_of_the_host_is_replaced() {
+    let stack = beside(&in_host_network(":80"), &[], false, true);
+    assert_eq!((stack.services.len(), routes_of(&stack).len()), (1, 1), "{}", told(&stack));
+}
+
 /// Returns files whose Traefik has a setting that routes lack, each with a part of the expected notice.
 fn files_with_unsupported_settings() -> Vec<(String, &'static str)> {
     let acme = |setting| with_flags(&format!("--certificatesresolvers.r.acme.{setting}"));
@@ -120,6 +132,8 @@ fn files_with_unsupported_settings() -> Vec<(String, &'static str)> {
         (with_flags("--entrypoints.a.forwardedheaders.insecure"), "forwardedheaders"),
         (with_flags("--future.flag=hidden"), "`--future.flag`"),
         (FILE.replace("'80:80', '443:443'", "'443:80'"), "without port 80"),
+        (in_host_network(":443/udp"), "without port 80"),
+        (in_host_network("127.0.0.1:80"), "without port 80"),
         (FILE.replace("'443:443'", "'8443:8443'"), "only ports 80 and 443"),
         (FILE.replace("ports: ['80:80', '443:443']", "network_mode: host"), "b.address"),
         (
