@@ -129,6 +129,7 @@ async fn admit(
         }
     }
     if let Some(message) = table.config.paused.get(&route.host) {
+        record.is_paused = true;
         return Err(Page::paused(message));
     }
     for guard in guards(routes, &path) {

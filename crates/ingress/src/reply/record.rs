@@ -29,6 +29,8 @@ pub struct Record {
     pub status: u16,
     pub bytes: u64,
     pub reason: Option<&'static str>,
+    /// The 503 of a paused host is not counted, because alert rules would take it for a failure.
+    pub is_paused: bool,
 }
 
 impl Record {
@@ -47,6 +49,7 @@ impl Record {
             status: CLIENT_CLOSED,
             bytes: 0,
             reason: None,
+            is_paused: false,
             client,
         }
     }
@@ -61,7 +64,9 @@ impl Drop for Record {
         let now = Instant::now();
         self.client.activity.end_request(now);
         let (shared, entry) = (&self.client.shared, self.entry.as_deref());
-        entry.map_or(&shared.unrouted, |entry| &entry.requests).record(self.status);
+        if !self.is_paused {
+            entry.map_or(&shared.unrouted, |entry| &entry.requests).record(self.status);
+        }
         let Some(log) = &shared.log else { return };
         let has_left = self.status == CLIENT_CLOSED && self.reason.is_none();
         log.write(&Fields {

@@ -21,3 +21,12 @@ async fn requests_are_counted_by_route_for_as_long_as_it_exists() {
     world.change_service("down", |service| service.routes.clear());
     assert_eq!(counters(&world), [unrouted, web]);
 }
+
+#[tokio::test]
+async fn a_pause_does_not_count_as_server_errors() {
+    let mut world = World::new().await;
+    world.service("web", [route("a.test")]).await;
+    world.change(|config| config.paused = [("a.test".into(), String::new())].into());
+    assert_eq!(world.get("a.test", "/").await.outcome(), "503 paused");
+    assert_eq!(world.ingress.route_requests(), []);
+}
