@@ -56,8 +56,7 @@ pub struct Shared {
     /// One permit for each request that waits for a task.
     pub waiting: Arc<Semaphore>,
     pub compressors: Arc<Semaphore>,
-    /// One permit for each byte of [`memory::upload_budget`].
-    pub upload_budget: Arc<Semaphore>,
+    pub upload_budget: Arc<memory::UploadBudget>,
     /// Counts the requests that matched no route.
     pub unrouted: StatusCounters,
     pub local_tasks_address: Option<IpAddr>,
@@ -110,7 +109,7 @@ impl Ingress {
             logins: Logins::default(),
             waiting: Arc::new(Semaphore::new(limits.waiting_requests)),
             compressors: Arc::new(Semaphore::new(reply::COMPRESSORS)),
-            upload_budget: Arc::new(Semaphore::new(memory::upload_budget(options.memory.as_ref()))),
+            upload_budget: Arc::new(memory::UploadBudget::new(options.memory.as_ref())),
             unrouted: StatusCounters::default(),
             local_tasks_address: options.local_tasks_address,
             retiring: CancellationToken::new(),

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -52,9 +53,28 @@ impl MemoryLimit {
 }
 
 /// The bytes by which the windows of all HTTP/2 clients together may exceed their default size.
-pub fn upload_budget(limit: Option<&MemoryLimit>) -> usize {
-    let limit = limit.and_then(|limit| number(&limit.limit)).unwrap_or(u64::MAX);
-    (limit / 4).min(UPLOAD_BUDGET_MAX) as usize
+pub struct UploadBudget {
+    free: AtomicU32,
+    reserve: u32,
+}
+
+impl UploadBudget {
+    pub fn new(limit: Option<&MemoryLimit>) -> Self {
+        let limit = limit.and_then(|limit| number(&limit.limit)).unwrap_or(u64::MAX);
+        let total = (limit / 4).min(UPLOAD_BUDGET_MAX) as u32;
+        Self { free: total.into(), reserve: total / 2 }
+    }
+
+    /// Takes up to `wanted` bytes and returns their number. The reserve tops that number up to `essential`.
+    pub fn take(&self, wanted: u32, essential: u32) -> u32 {
+        let grant =
+            |free: u32| free.saturating_sub(self.reserve).max(essential).min(wanted).min(free);
+        self.free.fetch_update(Relaxed, Relaxed, |free| Some(free - grant(free))).map_or(0, grant)
+    }
+
+    pub fn release(&self, bytes: u32) {
+        self.free.fetch_add(bytes, Relaxed);
+    }
 }
 
 fn read(file: &File) -> Option<String> {

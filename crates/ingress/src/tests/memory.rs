@@ -54,7 +54,7 @@ async fn all_connections_share_one_upload_budget() {
     let (_idle, credit) = begin_uploads(&world, 0).await;
     assert_eq!(credit, 0);
     let (first, credit) = begin_uploads(&world, 20).await;
-    assert!((LIMIT / 8..=LIMIT / 4).contains(&credit), "{credit}");
+    assert!((LIMIT / 16..=LIMIT / 8).contains(&credit), "{credit}");
     assert_eq!(begin_uploads(&world, 20).await.1, 0);
 
     // An upload still succeeds while the budget is exhausted.
@@ -67,6 +67,23 @@ async fn all_connections_share_one_upload_budget() {
     drop((first, body));
     until(|| world.ingress.under_way().is_empty()).await;
     assert_eq!(begin_uploads(&world, 20).await.1, credit);
+}
+
+#[tokio::test]
+async fn stalled_uploads_leave_a_large_window_for_one_that_progresses() {
+    let (mut world, _cgroup) = world_in_cgroup().await;
+    let _silent = world.played("stalled", [route("a.test")]).await;
+    let task = world.played("web", [route("b.test")]).await;
+    let _stalled = [begin_uploads(&world, 20).await, begin_uploads(&world, 20).await];
+
+    let mut client = http2::client(&world).await;
+    let request = Request::post("http://b.test/").body(()).unwrap();
+    let (_response, mut body) = client.send_request(request, false).unwrap();
+    body.send_data(vec![0; 2 << 20].into(), false).unwrap();
+    body.reserve_capacity(1 << 20);
+    let (mut connection, _) = soon(task.0.accept()).await.unwrap();
+    tokio::spawn(async move { tokio::io::copy(&mut connection, &mut tokio::io::sink()).await });
+    until(|| body.capacity() > 128 << 10).await;
 }
 
 #[tokio::test]

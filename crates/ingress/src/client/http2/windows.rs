@@ -3,16 +3,19 @@
 //! A connection begins with the protocol's default window. It takes what its uploads need beyond that from a budget
 //! that all connections share. Granted credit cannot be revoked, so it returns to the budget only when the connection
 //! closes. When the budget is exhausted, uploads continue with the window that their connection has.
+//!
+//! Half of the budget is a reserve, so that connections with many slow uploads cannot throttle all others. It is only for
+//! connections that have already transferred data, and gives each the full window of one stream.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use http::{HeaderMap, header};
-use tokio::sync::Semaphore;
 
 use crate::Connection;
 use crate::limits::{HTTP2_CLIENT_WINDOW, HTTP2_STREAM_WINDOW};
+use crate::memory::UploadBudget;
 
 /// RFC 9113, section 6.9.2.
 const DEFAULT_WINDOW: u32 = 65_535;
@@ -23,8 +26,7 @@ const WARM_UP_BYTES: u64 = 1 << 20;
 const SMALL_WINDOW_AGENTS: [&[u8]; 2] = [b"git/", b"curl/7.88."];
 
 pub struct Windows {
-    /// One permit for each byte.
-    budget: Arc<Semaphore>,
+    budget: Arc<UploadBudget>,
     uploads: Arc<Uploads>,
     connection_window: u32,
     has_full_stream_window: bool,
@@ -45,7 +47,7 @@ pub struct Demand {
 }
 
 impl Windows {
-    pub fn new(budget: Arc<Semaphore>) -> Self {
+    pub fn new(budget: Arc<UploadBudget>) -> Self {
         Self {
             budget,
             uploads: Arc::default(),
@@ -65,8 +67,9 @@ impl Windows {
     pub fn grow(&mut self, connection: &mut h2::server::Connection<impl Connection, Bytes>) {
         let demand = self.uploads.demand.load(Relaxed).min(HTTP2_CLIENT_WINDOW.into()) as u32;
         if demand > self.connection_window {
-            let missing = (demand - self.connection_window) as usize;
-            let granted = self.budget.forget_permits(missing) as u32;
+            let floor = if self.has_full_stream_window { HTTP2_STREAM_WINDOW } else { 0 };
+            let essential = floor.saturating_sub(self.connection_window);
+            let granted = self.budget.take(demand - self.connection_window, essential);
             if granted > 0 {
                 self.connection_window += granted;
                 connection.set_target_window_size(self.connection_window);
@@ -82,7 +85,7 @@ impl Windows {
 
 impl Drop for Windows {
     fn drop(&mut self) {
-        self.budget.add_permits((self.connection_window - DEFAULT_WINDOW) as usize);
+        self.budget.release(self.connection_window - DEFAULT_WINDOW);
     }
 }
 
