@@ -4,6 +4,7 @@
 //! responses.
 
 mod body;
+mod downgrade;
 mod resets;
 mod response;
 mod windows;
@@ -14,8 +15,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use h2::RecvStream;
 use h2::server::SendResponse;
+use h2::{Reason, RecvStream};
 use http::Request;
 use tokio::time::{sleep, timeout};
 
@@ -92,7 +93,14 @@ impl Future for Server<'_> {
 }
 
 impl Server<'_> {
-    fn spawn(&self, request: Request<RecvStream>, respond: SendResponse<Bytes>) {
+    fn spawn(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
+        // git itself uses HTTP/2 only with TLS. It does not repeat a request whose reset comes with GOAWAY.
+        if downgrade::needs_http1(&request)
+            && self.client.identity.is_some()
+            && !self.client.shared.is_retiring()
+        {
+            return respond.send_reset(Reason::HTTP_1_1_REQUIRED);
+        }
         let responder = Responder::new(respond);
         let (head, stream) = request.into_parts();
         let body = Http2Body::new(stream, &head.headers, &self.windows, responder.clone());

@@ -53,6 +53,7 @@ async fn no_post_to_uwsgi_fails() {
 async fn git(directory: &Path, arguments: &str, input: Stdio) -> Vec<u8> {
     let mut git = Command::new(require("/usr/bin/git"));
     git.env_clear().env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_SSL_CAINFO", directory.join("ca.pem"));
+    git.env("GIT_TRACE_CURL", directory.join("trace")).env("GIT_TRACE_CURL_NO_DATA", "1");
     git.args(["-c", "user.name=Test", "-c", "user.email=test@a.test", "-c", "core.compression=0"]);
     git.args(arguments.split(' ')).current_dir(directory).stdin(input).kill_on_drop(true);
     let output = soon(git.output()).await.unwrap();
@@ -84,7 +85,7 @@ async fn serve_pushes(task: Task, directory: &Path) {
 }
 
 #[tokio::test]
-async fn git_pushes_20_mb_over_http2() {
+async fn git_that_prefers_http2_pushes_20_mb() {
     if find_or_skip("/usr/bin/git").is_none() {
         return;
     }
@@ -99,9 +100,6 @@ async fn git_pushes_20_mb_over_http2() {
     let mut world = World::new().await;
     let task = world.played("git", [route("127.0.0.1")]).await;
     world.certify(&["127.0.0.1"]);
-    // Without `postBuffer`, this git occasionally blocks on its own pipe at the end of the upload (see docs/http.md).
-    let push =
-        format!("-c http.postBuffer=32m -c http.version=HTTP/2 push https://{}/ HEAD", world.https);
 
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
@@ -113,10 +111,20 @@ async fn git_pushes_20_mb_over_http2() {
     for arguments in ["init -b main", "add large", "commit -m large"] {
         run(arguments).await;
     }
+    // A git that is not downgraded needs a large `postBuffer`, without which a push can hang (see docs/http.md).
+    let mut cases = vec![("git/2", "32m", "HTTP/2"); 2];
+    if run("version").await == b"git version 2.39.5\n" {
+        cases.push(("git/2.39.5", "1m", "HTTP/1.1"));
+    }
     let pushes = async {
-        for _ in 0..3 {
+        for (agent, buffer, version) in cases {
             run("init --bare remote").await;
-            run(&push).await;
+            let options = format!("-c http.userAgent={agent} -c http.postBuffer={buffer}");
+            run(&format!("{options} -c http.version=HTTP/2 push https://{}/ HEAD", world.https))
+                .await;
+            let trace = fs::read_to_string(path.join("trace")).unwrap();
+            let post = trace.lines().rfind(|line| line.contains("Send header: POST")).unwrap();
+            assert!(post.ends_with(version), "{post}");
             assert_eq!(run("-C remote rev-parse main").await, run("rev-parse main").await);
             fs::remove_dir_all(path.join("remote")).unwrap();
         }
