@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -23,6 +24,9 @@ pub struct Config {
     pub trusted_proxies: Vec<IpNet>,
     /// Connections from trusted proxies must begin with a PROXY header.
     pub proxy_protocol: bool,
+    /// The address under which the proxies of other nodes see this node's tasks. `None` if there are no such proxies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_address: Option<IpAddr>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

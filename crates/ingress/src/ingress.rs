@@ -38,7 +38,7 @@ pub struct Options {
     /// Above 80 % of it, new connections stay in the listener's queue.
     pub memory: Option<MemoryLimit>,
     /// The source address of connections from this node's own tasks. Other nodes see this node's address instead, so it
-    /// is replaced with the address that the task called.
+    /// is replaced with [`Config::node_address`] if the task called that address.
     pub local_tasks_address: Option<IpAddr>,
 }
 

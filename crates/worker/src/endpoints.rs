@@ -117,6 +117,10 @@ impl EndpointsIntake {
             Some(news) => Arc::make_mut(&mut self.routes).apply(news),
             None => {}
         }
+        let node_address = message.ingress_address.parse().ok();
+        if self.routes.rules.node_address != node_address {
+            Arc::make_mut(&mut Arc::make_mut(&mut self.routes).rules).node_address = node_address;
+        }
         if message.more {
             return Ok(None);
         }

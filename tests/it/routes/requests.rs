@@ -277,4 +277,16 @@ fn addresses_do_not_depend_on_the_placement_of_a_task() {
     // The manual promises this address.
     let mut requests = log.lines().filter(|line| line.contains("response:200"));
     assert!(requests.all(|line| line.contains("169.254.1.1")), "{log}");
+
+    // The only node that serves routes refuses its own tasks, as it did in 0.3.0.
+    let node = cluster.running("box").remove(0).node;
+    cluster.good(&["cluster", "update", "--ingress-nodes", &format!("node.hostname=={node}")]);
+    let call = format!(
+        "exec box /busybox wget -qO- --header Host:box.test http://{}/etc/hosts",
+        cluster.address(&node)
+    );
+    until("the refusal of the task", HANG_TIMEOUT, || {
+        let output = cluster.ctl(&call.split(' ').collect::<Vec<_>>()).stderr;
+        if output.contains("403 Forbidden") { Ok(()) } else { Err(output) }
+    });
 }

@@ -40,9 +40,13 @@ pub async fn open(shared: &Shared, mut socket: TcpStream, scheme: Scheme) -> Opt
     let mut peer = canonical(socket.peer_addr().ok()?);
     let mut unread = BytesMut::new();
     let table = shared.table();
-    // A task that is a trusted proxy under its real source address must remain trusted.
-    let replaced_address =
-        shared.local_tasks_address.filter(|it| *it == peer.ip() && !table.trusts(*it));
+    let replaced_address = shared.local_tasks_address.filter(|source| {
+        *source == peer.ip()
+            // A task that is a trusted proxy under its real source address must remain trusted.
+            && !table.trusts(*source)
+            // A task must not gain the rights of another interface, such as a VPN's, by calling its address.
+            && socket.local_addr().is_ok_and(|it| Some(canonical(it).ip()) == table.config.node_address)
+    });
     let has_proxy_header = table.config.proxy_protocol && table.trusts(peer.ip());
     drop(table);
     if has_proxy_header {

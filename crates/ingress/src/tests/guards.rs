@@ -188,14 +188,21 @@ async fn a_local_task_has_the_address_of_its_node() {
     let options = crate::Options { local_tasks_address: Some(source), ..Default::default() };
     let mut world = World::with(options, Limits::default()).await;
     world.service("web", [route("a.test")]).await;
-    for (allowed, trusted, visitor) in [
-        ("127.0.0.1/32", "192.0.2.1/32", "127.0.0.1"),
-        ("127.0.0.2/32", "192.0.2.1/32", "127.0.0.1"),
-        ("127.0.0.3/32", "192.0.2.1/32", ""),
-        ("0.0.0.0/0", "127.0.0.1/32", "127.0.0.1"),
-        ("0.0.0.0/0", "127.0.0.2/32", "203.0.113.9"),
-        ("127.0.0.2/32", "127.0.0.2/32", ""),
+    for (node, allowed, trusted, visitor) in [
+        ("127.0.0.1", "127.0.0.1/32", "192.0.2.1/32", "127.0.0.1"),
+        ("127.0.0.1", "127.0.0.2/32", "192.0.2.1/32", "127.0.0.1"),
+        ("127.0.0.1", "127.0.0.3/32", "192.0.2.1/32", ""),
+        ("127.0.0.1", "0.0.0.0/0", "127.0.0.1/32", "127.0.0.1"),
+        ("127.0.0.1", "0.0.0.0/0", "127.0.0.2/32", "203.0.113.9"),
+        ("127.0.0.1", "127.0.0.2/32", "127.0.0.2/32", ""),
+        // The task calls another interface of its node.
+        ("127.0.0.3", "127.0.0.1/32", "192.0.2.1/32", ""),
+        ("127.0.0.3", "127.0.0.3/32", "192.0.2.1/32", ""),
+        // No other node serves routes.
+        ("", "127.0.0.1/32", "192.0.2.1/32", ""),
+        ("", "127.0.0.2/32", "192.0.2.1/32", "127.0.0.2"),
     ] {
+        world.change(|config| config.node_address = node.parse().ok());
         world.change_service("web", |it| it.routes[0].allow = vec![allowed.parse().unwrap()]);
         world.change(|config| config.trusted_proxies = vec![trusted.parse().unwrap()]);
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -203,6 +210,6 @@ async fn a_local_task_has_the_address_of_its_node() {
         let mut client = Peer::new(socket.connect(world.http).await.unwrap());
         let response =
             client.ask("GET / HTTP/1.1\nHost: a.test\nX-Forwarded-For: 203.0.113.9\n\n").await;
-        assert_eq!(response.header("got-x-real-ip"), visitor, "{allowed} {trusted}");
+        assert_eq!(response.header("got-x-real-ip"), visitor, "{node} {allowed} {trusted}");
     }
 }

@@ -10,6 +10,7 @@
 //! all services: following only those that it needs would slow the first request.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use cluster_daemon::lock;
@@ -35,6 +36,8 @@ pub struct EndpointFeed {
     /// between two deltas.
     published: Mutex<State>,
     withdrawn: watch::Sender<u64>,
+    /// The router computes this once for all sessions.
+    pub has_several_ingress_nodes: AtomicBool,
 }
 
 impl Default for EndpointFeed {
@@ -43,6 +46,7 @@ impl Default for EndpointFeed {
             deltas: broadcast::Sender::new(BACKLOG),
             published: Mutex::default(),
             withdrawn: watch::Sender::new(0),
+            has_several_ingress_nodes: AtomicBool::new(false),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use cluster_model::mutants::{Mutant, is};
@@ -95,6 +96,15 @@ fn route(dispatch: &Dispatch, old: &State, new: &State, changes: &Changes, has_r
         sessions.wake_all();
     }
     let has_other_ingress_nodes = old.ingress_settings().nodes != new.ingress_settings().nodes;
+    let is_ingress = |state: &State, id| state.node(id).is_some_and(|it| state.is_ingress_node(it));
+    if has_other_ingress_nodes
+        || changes.nodes.iter().any(|id| is_ingress(old, *id) != is_ingress(new, *id))
+    {
+        let has_several = new.nodes().filter(|node| new.is_ingress_node(node)).nth(1).is_some();
+        if dispatch.endpoints.has_several_ingress_nodes.swap(has_several, SeqCst) != has_several {
+            sessions.wake_all();
+        }
+    }
     if has_other_ingress_nodes || changes.cluster || changes.trust || changes.logins {
         sessions.wake_all();
     }

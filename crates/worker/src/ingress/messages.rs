@@ -93,6 +93,7 @@ impl Served {
             config.paused.clone_from(&rules.paused);
             config.trusted_proxies.clone_from(&rules.trusted_proxies);
             config.proxy_protocol = rules.proxy_protocol;
+            config.node_address = rules.node_address;
         }
         if let Some(hosts) = &change.whole {
             config.services.retain(|id, _| change.services.contains_key(id));
@@ -104,15 +105,28 @@ impl Served {
     /// The changes that lead to this from anything.
     pub fn into_changes(self) -> Vec<Change> {
         let Self { version, config, is_whole: true } = self else { return Vec::new() };
-        let Config { services, certificates, challenges, paused, trusted_proxies, proxy_protocol } =
-            config;
+        let Config {
+            services,
+            certificates,
+            challenges,
+            paused,
+            trusted_proxies,
+            proxy_protocol,
+            node_address,
+        } = config;
         let whole = Some(certificates.keys().cloned().collect());
         let mut changes =
             in_parts(version, certificates.into_iter().map(|(host, it)| (host, Some(it))));
         changes.push(Change {
             version,
             services: services.into_iter().map(|(id, service)| (id, Some(service))).collect(),
-            rules: Some(Arc::new(Rules { challenges, paused, trusted_proxies, proxy_protocol })),
+            rules: Some(Arc::new(Rules {
+                challenges,
+                paused,
+                trusted_proxies,
+                proxy_protocol,
+                node_address,
+            })),
             whole,
             ..Change::default()
         });

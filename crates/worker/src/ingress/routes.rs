@@ -1,6 +1,7 @@
 //! Routes and certificates as managers send them. The tasks behind them come with the endpoints.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use cluster_ingress::{Certificate, Protocol, Route, Service, Tls};
@@ -40,6 +41,8 @@ pub struct Rules {
     pub paused: BTreeMap<String, String>,
     pub trusted_proxies: Vec<IpNet>,
     pub proxy_protocol: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_address: Option<IpAddr>,
 }
 
 impl Routes {
@@ -67,6 +70,7 @@ impl Routes {
                 paused: rules.paused.into_iter().collect(),
                 trusted_proxies: trusted.unwrap_or_default(),
                 proxy_protocol: rules.proxy_protocol,
+                node_address: self.rules.node_address,
             });
         }
     }

@@ -6,6 +6,7 @@ mod settings;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
 use cluster_model::understanding::KNOWS_ROUTES;
 use cluster_model::{ServiceId, State, StatusReport, TaskId};
@@ -59,6 +60,8 @@ pub(super) struct Outbound<'a> {
     footing: &'a Footing,
     /// It gets routes and the keys of their certificates.
     serves_routes: bool,
+    /// See [`pb::Endpoints::ingress_address`].
+    ingress_address: String,
     /// On behalf of a worker that understands too little, to be recorded.
     refusals: Vec<StatusReport>,
 }
@@ -94,6 +97,7 @@ impl<'a> Outbound<'a> {
             abilities,
             footing,
             serves_routes: false,
+            ingress_address: String::new(),
             refusals: Vec::new(),
         }
     }
@@ -149,7 +153,7 @@ impl<'a> Outbound<'a> {
         if is_current {
             self.volume_work(&view.state).await?;
         }
-        self.serves_routes = self.may_serve_routes(&view.state);
+        self.update_ingress_role(&view.state);
         self.all_endpoints().await?;
         // The worker does not know what was reached before this session.
         let version = self.dispatch.endpoints.withdrawn();
@@ -201,16 +205,24 @@ impl<'a> Outbound<'a> {
         if is_current {
             self.volume_work(&view.state).await?;
         }
-        if self.serves_routes != self.may_serve_routes(&view.state) {
-            self.serves_routes = !self.serves_routes;
+        if self.update_ingress_role(&view.state) {
             self.all_endpoints().await?;
         }
         self.changed_tasks(&view, dirty).await
     }
 
-    fn may_serve_routes(&self, state: &State) -> bool {
-        self.abilities.understands >= KNOWS_ROUTES
-            && state.node(self.who.node).is_some_and(|node| state.is_ingress_node(node))
+    /// Returns whether the worker needs a full set of endpoints.
+    fn update_ingress_role(&mut self, state: &State) -> bool {
+        let node = state.node(self.who.node).filter(|node| {
+            self.abilities.understands >= KNOWS_ROUTES && state.is_ingress_node(node)
+        });
+        let has_peers = self.dispatch.endpoints.has_several_ingress_nodes.load(SeqCst);
+        let address = node.filter(|_| has_peers).map_or("", |node| &node.description.address);
+        let has_changed = self.serves_routes != node.is_some()
+            || self.ingress_address != address && state.has_routes();
+        self.serves_routes = node.is_some();
+        address.clone_into(&mut self.ingress_address);
+        has_changed
     }
 
     async fn all_endpoints(&mut self) -> Result<(), Failure> {
@@ -223,6 +235,7 @@ impl<'a> Outbound<'a> {
                 message.networks = None;
             }
             message.serves_routes = self.serves_routes;
+            message.ingress_address.clone_from(&self.ingress_address);
             if !self.serves_routes {
                 message.ingress = None;
             }
