@@ -159,7 +159,7 @@ impl<'a> Pass<'a> {
     fn look_up(&mut self, host: &'a str, issuance: &Issuance) {
         let last_ms = self.memory.looked_up_ms(host);
         let at_ms = match (&issuance.dns, last_ms) {
-            (Some(dns), Some(last_ms)) => waits::next_look_up_ms(self.state, dns.since_ms, last_ms),
+            (Some(dns), Some(last_ms)) => waits::next_look_up_ms(dns.since_ms, last_ms),
             _ => 0,
         };
         if self.has_come(at_ms) && self.has_come(self.pause_ms()) {

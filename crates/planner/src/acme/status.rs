@@ -73,7 +73,7 @@ fn order_problem(state: &State, host: &str, now_ms: u64) -> Option<String> {
     }
     let issuance = state.certificates().issuance(host)?;
     if let Some(dns) = &issuance.dns {
-        let wait = span(waits::next_look_up_ms(state, dns.since_ms, now_ms) - now_ms);
+        let wait = span(waits::next_look_up_ms(dns.since_ms, now_ms) - now_ms);
         return Some(format!("{}; next look-up in {wait}", dns.problem));
     }
     let settings = waits::digest(&state.ingress_settings().acme);

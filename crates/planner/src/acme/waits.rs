@@ -15,8 +15,8 @@ const BACK_OFF_MS: [u64; 4] = [MINUTE_MS, 10 * MINUTE_MS, 100 * MINUTE_MS, DAY_M
 /// Limits of Let's Encrypt last a week at most.
 const RETRY_AFTER_MAX_MS: u64 = 8 * DAY_MS;
 const PROBLEM_CHARS_MAX: usize = 1400;
-/// A site is down from its change of DNS until the next look-up, so look-ups slow down only with more routes than this.
-const FREQUENT_LOOK_UP_ROUTES_MAX: usize = 100;
+/// A site is down from its change of DNS until the next look-up. [`super::LOOK_UPS_MAX`] bounds the rate of all hosts.
+const LOOK_UP_PERIOD_MS: u64 = MINUTE_MS / 2;
 
 /// What to store of a failure. `retry_after_ms` is how long the CA asks to be left alone.
 pub fn failed_order(
@@ -58,13 +58,9 @@ pub(super) fn retry_at_ms(issuance: &Issuance, settings: u64, now_ms: u64) -> u6
     issuance.failure.as_ref().filter(holds).map_or(0, |failure| failure.retry_at_ms)
 }
 
-/// The first look-up after a moment: every 30 s, and with many routes every 5 min after an hour. They count from the
-/// first one, so that none has to be stored.
-pub(super) fn next_look_up_ms(state: &State, since_ms: u64, after_ms: u64) -> u64 {
-    let passed_ms = after_ms.saturating_sub(since_ms);
-    let is_frequent = passed_ms < HOUR_MS || state.route_count() <= FREQUENT_LOOK_UP_ROUTES_MAX;
-    let period_ms = if is_frequent { MINUTE_MS / 2 } else { 5 * MINUTE_MS };
-    after_ms + period_ms - passed_ms % period_ms
+/// The first look-up after a moment. Look-ups count from the first one, so that none has to be stored.
+pub(super) fn next_look_up_ms(since_ms: u64, after_ms: u64) -> u64 {
+    after_ms + LOOK_UP_PERIOD_MS - after_ms.saturating_sub(since_ms) % LOOK_UP_PERIOD_MS
 }
 
 pub(super) fn digest(acme: &AcmeSettings) -> u64 {

@@ -194,12 +194,12 @@ fn orders_that_cannot_be_stored_are_begun_ever_more_rarely() {
 }
 
 #[test]
-fn look_ups_slow_down_after_an_hour_if_there_are_many_routes() {
+fn look_ups_stay_frequent_among_many_routes() {
     let mut leader = with_app();
     (2..102).for_each(|id| leader.route(id, &[format!("app-{id}.internal")]));
     leader.without_address.insert(APP.into());
     leader.live(2 * HOUR);
-    assert_eq!(leader.times(Job::LookUp).len(), 120 + 12);
+    assert_eq!(leader.times(Job::LookUp).len(), 240);
 }
 
 fn upload_and_retire(leader: &mut Leader, host: &str, after_ms: u64) {
