@@ -48,7 +48,12 @@ async fn an_uploaded_certificate_wins_until_it_is_removed() {
     let upload = async |host: &str, chain: &str, key: &str| {
         let (host, chain, key) = (host.into(), chain.into(), key.into());
         site.control()
-            .set_route_certificate(pb::SetRouteCertificateRequest { host, chain, key })
+            .set_route_certificate(pb::SetRouteCertificateRequest {
+                host,
+                chain,
+                key,
+                immediately: false,
+            })
             .await
     };
     let (now, day) = (cluster_identity::now_unix(), 86_400);

@@ -59,6 +59,7 @@ impl Step<'_> {
             CertificateChange::RetireUpload { host, date_ms } => {
                 self.retire_upload(host, *date_ms)?
             }
+            CertificateChange::WithdrawUpload { host } => self.withdraw_upload(host)?,
             CertificateChange::ReplaceKey { host } => self.replace_route_key(host)?,
             CertificateChange::RecordRevocation { id, outcome } => {
                 self.record_revocation(*id, outcome)

@@ -110,6 +110,7 @@ impl Command {
                 CertificateChange::BeginCaRotation(_)
                 | CertificateChange::FinishCaRotation { .. }
                 | CertificateChange::RetireUpload { .. }
+                | CertificateChange::WithdrawUpload { .. }
                 | CertificateChange::ReplaceKey { .. }
                 | CertificateChange::RecordRevocation { .. },
             ) => OF_0_4,

@@ -142,6 +142,8 @@ pub enum CertificateChange {
     ReplaceKey { host: String },
     /// Records an attempt to revoke a certificate. An unknown `id` is ignored.
     RecordRevocation { id: u64, outcome: RevocationOutcome },
+    /// Removes an upload, and the retired uploads of the hosts that its name covers.
+    WithdrawUpload { host: String },
 }
 
 impl Certificate {
@@ -171,6 +173,16 @@ impl Certificates {
         let wildcard = || self.uploaded.get_key_value(&format!("*.{}", host.split_once('.')?.1));
         let (name, certificate) = self.uploaded.get_key_value(host).or_else(wildcard)?;
         Some((name, &certificate.0))
+    }
+
+    /// The hosts that keep a removed upload until a certificate is issued, among those that `name` covers.
+    pub fn hosts_with_retired_upload(&self, name: &str) -> Vec<String> {
+        let zone = name.strip_prefix("*.");
+        let matching = self.issuances().filter(|(host, issuance)| {
+            issuance.certificate.as_ref().is_some_and(|it| it.source == Source::Uploaded)
+                && (*host == name || host.split_once('.').is_some_and(|it| Some(it.1) == zone))
+        });
+        matching.map(|(host, _)| host.to_owned()).collect()
     }
 
     pub fn uploaded_hosts(&self) -> impl Iterator<Item = &str> {

@@ -243,6 +243,19 @@ fn warning_about_a_removed_upload_names_the_failure_of_its_order() {
 }
 
 #[test]
+fn withdrawing_a_removed_wildcard_affects_only_the_hosts_that_serve_it() {
+    let mut leader = with_app();
+    leader.live(MINUTE);
+    leader.refusal = Some(None);
+    let hosts = [APP, "new.example.com", "a.new.example.com"];
+    leader.route(2, &hosts[1..]);
+    upload_and_retire(&mut leader, "*.example.com", MINUTE);
+    upload_and_retire(&mut leader, hosts[2], MINUTE);
+    leader.change(CertificateChange::WithdrawUpload { host: "*.example.com".into() });
+    assert_eq!(hosts.map(|host| source(&leader, host).is_some()), [true, false, true]);
+}
+
+#[test]
 fn expired_upload_is_removed_at_once() {
     let mut leader = with_app();
     upload_and_retire(&mut leader, APP, 91 * DAY);

@@ -1,4 +1,4 @@
-//! `route cert HOST --cert FILE --key FILE`, `route cert HOST --rm`
+//! `route cert HOST --cert FILE --key FILE`, `route cert HOST --rm [--now]`
 
 use std::path::PathBuf;
 
@@ -32,11 +32,19 @@ pub struct Args {
     /// Remove the uploaded certificate; it serves until the cluster has obtained another
     #[arg(long, conflicts_with_all = ["cert", "key"])]
     rm: bool,
+
+    /// With --rm, stop serving it at once, even if HTTPS fails until another is issued
+    #[arg(long, requires = "rm", conflicts_with_all = ["cert", "key"])]
+    now: bool,
 }
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let host = &args.of.host;
-    let mut request = SetRouteCertificateRequest { host: host.clone(), ..Default::default() };
+    let mut request = SetRouteCertificateRequest {
+        host: host.clone(),
+        immediately: args.now,
+        ..Default::default()
+    };
     if let (Some(cert), Some(key)) = (&args.cert, &args.key) {
         request.chain = pem("--cert", cert, "CERTIFICATE")?;
         request.key = pem("--key", key, "PRIVATE KEY")?;

@@ -144,6 +144,8 @@ fn a_key_never_travels_as_part_of_a_chain() {
     let (_, manager) = run(Script::default(), &words("route cert a.test --rm"));
     let removal = SetRouteCertificateRequest { host: "a.test".into(), ..Default::default() };
     assert_eq!(manager.sent::<SetRouteCertificateRequest>(), [removal]);
+    let (_, manager) = run(Script::default(), &words("route cert a.test --rm --now"));
+    assert!(manager.sent::<SetRouteCertificateRequest>()[0].immediately);
 }
 
 #[test]

@@ -62,12 +62,7 @@ pub async fn set_route_certificate(
     let state = context.read(false).await?.state;
     let mut response = pb::SetRouteCertificateResponse::default();
     if request.chain.is_empty() && request.key.is_empty() {
-        if state.certificates().uploaded_for(&host).is_none_or(|(name, _)| name != host) {
-            response.warnings.push(format!("no certificate was uploaded for {host}"));
-        } else {
-            response.warnings.extend(remove_upload(context, &host).await?);
-            tracing::info!(host, "uploaded certificate removed");
-        }
+        response.warnings.extend(remove_upload(context, &state, &host, request.immediately).await?);
     } else {
         let read = read_upload(&host, &request, context.clock.date_ms() / 1000)?;
         response.warnings = read.warnings.iter().map(ToString::to_string).collect();
@@ -90,13 +85,40 @@ pub async fn set_route_certificate(
     Ok(response)
 }
 
-/// Returns a warning if the upload could not be kept for the hosts that need it.
-async fn remove_upload(context: &Context, host: &str) -> Result<Option<String>, Failure> {
-    let date_ms = context.clock.date_ms();
-    let retire = CertificateChange::RetireUpload { host: host.to_owned(), date_ms };
-    let remove = CertificateChange::Upload { host: host.to_owned(), certificate: None };
-    let warning = "the certificate was withdrawn at once, because a manager is older than 0.4.0";
-    Ok(propose_with_fallback(context, retire, remove).await?.then(|| warning.to_owned()))
+/// Returns a warning if there was nothing to remove, or the result may surprise the user.
+async fn remove_upload(
+    context: &Context,
+    state: &State,
+    host: &str,
+    immediately: bool,
+) -> Result<Option<String>, Failure> {
+    let is_retired =
+        |state: &State| !state.certificates().hosts_with_retired_upload(host).is_empty();
+    let is_uploaded = state.certificates().uploaded_for(host).is_some_and(|(name, _)| name == host);
+    if !is_uploaded && !is_retired(state) {
+        return Ok(Some(format!("no certificate was uploaded for {host}")));
+    }
+    let change = match immediately {
+        true => CertificateChange::WithdrawUpload { host: host.to_owned() },
+        false => CertificateChange::RetireUpload {
+            host: host.to_owned(),
+            date_ms: context.clock.date_ms(),
+        },
+    };
+    let fallback = CertificateChange::Upload { host: host.to_owned(), certificate: None };
+    let has_older_manager = propose_with_fallback(context, change, fallback).await?;
+    tracing::info!(host, immediately, "uploaded certificate removed");
+    if has_older_manager {
+        let warning =
+            "the certificate was withdrawn at once, because a manager is older than 0.4.0";
+        return Ok((!immediately).then(|| warning.to_owned()));
+    }
+    Ok(is_retired(&context.read(false).await?.state).then(|| {
+        format!(
+            "the certificate serves until the cluster has obtained another; \
+             `clusterctl route cert --rm --now '{host}'` withdraws it at once"
+        )
+    }))
 }
 
 /// Returns true if `fallback` was applied, because a manager is too old for `change`.

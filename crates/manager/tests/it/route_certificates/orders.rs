@@ -151,6 +151,30 @@ async fn removed_upload_serves_until_an_order_succeeds() {
 }
 
 #[tokio::test]
+async fn withdrawn_upload_leaves_workers_without_a_successor() {
+    let Some((site, _pebble)) = start(1, Options::default()).await else { return };
+    site.front.send_modify(|front| front.is_broken = true);
+    site.publish("web", &[APP]).await;
+    let now = cluster_identity::now_unix();
+    let own = RouteCa::create("company", now).unwrap().issue(APP, now).unwrap();
+    let set = async |chain: &str, key: &str, immediately| {
+        let (host, chain, key) = (APP.into(), chain.into(), key.into());
+        let request = pb::SetRouteCertificateRequest { host, chain, key, immediately };
+        site.control().set_route_certificate(request).await.unwrap().into_inner().warnings.concat()
+    };
+    for is_removed_first in [false, true] {
+        set(&own.chain_pem, own.key_pem.expose(), false).await;
+        site.certificate(APP).await;
+        if is_removed_first {
+            assert!(set("", "", false).await.contains("--rm --now"));
+        }
+        assert_eq!(set("", "", true).await, "");
+        let is_gone = async || site.front.borrow().certificates.is_empty().then_some(());
+        eventually("the withdrawal", is_gone).await;
+    }
+}
+
+#[tokio::test]
 async fn compromised_certificate_is_revoked_after_its_successor_serves() {
     let Some((mut site, pebble)) = start(3, Options::default()).await else { return };
     site.publish("web", &[APP]).await;

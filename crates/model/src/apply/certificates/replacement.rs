@@ -1,4 +1,4 @@
-//! Gives up a certificate without an outage: it serves until its successor has been issued.
+//! Gives up a certificate. Unless it is withdrawn, it serves until its successor has been issued.
 
 use std::sync::Arc;
 
@@ -34,6 +34,16 @@ impl Step<'_> {
                 let certificate = Some(upload.clone());
                 self.write_issuance(&host, Issuance { certificate, window_ms: None, ..issuance });
             }
+        }
+        Ok(())
+    }
+
+    pub(super) fn withdraw_upload(&mut self, name: &str) -> Result<(), Refusal> {
+        self.upload(name, None)?;
+        for host in self.state.certificates().hosts_with_retired_upload(name) {
+            let issuance = self.state.certificates().issuance(&host).cloned().unwrap_or_default();
+            self.write_issuance(&host, Issuance { certificate: None, ..issuance });
+            self.state.tables.endpoints_version = self.index;
         }
         Ok(())
     }

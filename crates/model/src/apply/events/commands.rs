@@ -85,9 +85,10 @@ fn told(state: &State, command: &Command) -> Option<Told> {
         Command::ChangeCertificates(CertificateChange::Upload { host, certificate }) => {
             (Kind::Certificate, host.clone(), if certificate.is_some() { Changed } else { Removed })
         }
-        Command::ChangeCertificates(CertificateChange::RetireUpload { host, .. }) => {
-            (Kind::Certificate, host.clone(), Removed)
-        }
+        Command::ChangeCertificates(
+            CertificateChange::RetireUpload { host, .. }
+            | CertificateChange::WithdrawUpload { host },
+        ) => (Kind::Certificate, host.clone(), Removed),
         Command::ChangeCertificates(CertificateChange::BeginCaRotation(_)) => {
             (Kind::Certificate, "the next CA for routes".into(), Created)
         }

@@ -119,6 +119,7 @@ pub fn rotation_commands() -> Vec<(&'static str, Command)> {
         ("revocation-done", record(RevocationOutcome::Revoked)),
         ("revocation-expired", record(RevocationOutcome::Expired)),
         ("revocation-postponed", record(RevocationOutcome::Postponed("why".into()))),
+        ("certificate-withdraw-upload", CertificateChange::WithdrawUpload { host: PUBLIC.into() }),
     ];
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
 }
