@@ -28,7 +28,9 @@ impl Repository {
         if self.accepts(password).await? {
             return Ok(false);
         }
-        Box::pin(self.despite_stale_locks(|| self.add_key(password))).await?;
+        // restic derives the key while it holds a lock. With low priority, a busy machine would block others for long.
+        let urgent = Self { steps_back: false, ..self.clone() };
+        Box::pin(urgent.despite_stale_locks(|| urgent.add_key(password))).await?;
         Ok(true)
     }
 

@@ -1,6 +1,7 @@
 //! Backups and restores with the real restic, real file systems, and dumps in real containers.
 
 mod isolation;
+mod locks;
 mod sets;
 
 use std::fs;

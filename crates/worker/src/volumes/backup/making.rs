@@ -196,11 +196,19 @@ async fn apply_retention(
     item: &pb::BackUpPart,
     earlier: &[Snapshot],
 ) -> Result<(), Error> {
-    // Pruning may take long, and stopped tasks wait for the report. The weekly check prunes for them.
-    if forget(repository, host, item, earlier).await? && !item.stopped {
-        repository.prune().await?;
+    let applied = match forget(repository, host, item, earlier).await {
+        // Pruning may take long, and stopped tasks wait for the report. The weekly check prunes for them.
+        Ok(true) if !item.stopped => repository.prune().await,
+        other => other.map(drop),
+    };
+    match applied {
+        // The leader may be adding a password, or somebody restores. The weekly check reports a lock that stays.
+        Err(error @ Error::Locked { .. }) => {
+            tracing::warn!(%error, "the retention is postponed until the next backup");
+            Ok(())
+        }
+        other => other,
     }
-    Ok(())
 }
 
 /// Applies the retention to a full target, and deletes what the failed upload left there. Every rule of a retention
