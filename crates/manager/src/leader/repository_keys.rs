@@ -54,6 +54,8 @@ struct Attempt {
     /// The number of consecutive failures.
     failures: u32,
     error: String,
+    /// The last attempt found no repository, although a worker has stored a backup in it.
+    is_missing: bool,
     /// It is `None` when the step is done.
     retry_at: Option<Instant>,
 }
@@ -79,6 +81,7 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
             are_volumes_ready &= attempt.retry_at.is_none();
         }
         context.wellbeing.set_warning(WarningKind::BackupPasswords, warning(&attempts));
+        context.wellbeing.set_warning(WarningKind::BackupTargetNotShared, not_shared(&attempts));
     }
 }
 
@@ -87,6 +90,8 @@ impl Attempt {
     fn record(&mut self, outcome: anyhow::Result<bool>) {
         let delay = RETRY_DELAY * (1u32 << self.failures.min(DOUBLINGS_MAX));
         self.retry_at = (!matches!(outcome, Ok(true))).then(|| Instant::now() + delay);
+        let error = outcome.as_ref().err().and_then(|error| error.downcast_ref());
+        self.is_missing = matches!(error, Some(Error::Missing { .. }));
         match outcome {
             Ok(_) => self.failures = 0,
             Err(error) => {
@@ -176,10 +181,24 @@ async fn carry_out(context: &Context, (action, address): &Step) -> anyhow::Resul
     Ok(proposed.is_ok())
 }
 
+/// Names the first repository that a worker has written to a path where the leader does not see it.
+fn not_shared(attempts: &BTreeMap<Step, Attempt>) -> Option<String> {
+    let ((_, address), _) = attempts.iter().find(|(step, attempt)| is_not_shared(step, attempt))?;
+    Some(format!(
+        "a worker stored a backup in {address}, but the leader does not find it there, so it may be on that worker's \
+         own disk; mount the same storage on all machines, and move the backups to it"
+    ))
+}
+
+fn is_not_shared((action, address): &Step, attempt: &Attempt) -> bool {
+    attempt.is_missing && *action == Action::AddKey && address.starts_with('/')
+}
+
 /// Describes the first step that keeps failing.
 fn warning(attempts: &BTreeMap<Step, Attempt>) -> Option<String> {
-    let ((action, address), attempt) =
-        attempts.iter().find(|(_, attempt)| attempt.failures >= FAILURES_BEFORE_WARNING)?;
+    let ((action, address), attempt) = attempts.iter().find(|(step, attempt)| {
+        attempt.failures >= FAILURES_BEFORE_WARNING && !is_not_shared(step, attempt)
+    })?;
     let is_migrating = attempts.keys().any(|(action, _)| *action == Action::SeparatePasswords);
     let consequence = match action {
         _ if is_migrating => "workers still receive the backup key",

@@ -3,6 +3,7 @@
 //! It has no task or timer of its own: in a cluster without a target nothing runs. *On failure* the reason goes into
 //! the state, where `cluster info` finds it.
 
+mod local_disk;
 mod sandbox;
 mod schedule;
 mod storage;
@@ -51,6 +52,7 @@ impl StateBackups {
         if settings.backup_to.is_empty() && self.running.is_empty() {
             context.wellbeing.set_warning(WarningKind::BackupStateKey, None);
             context.wellbeing.set_warning(WarningKind::BackupSecondWriter, None);
+            context.wellbeing.set_warning(WarningKind::BackupTargetLocal, None);
             return;
         }
         let (marks, now_ms) = (marks(&view.state), context.clock.now_ms());
@@ -111,6 +113,9 @@ async fn store(context: &Context, view: View) -> anyhow::Result<()> {
     let settings = view.state.data_settings();
     let credentials = credentials(&view.state, settings).unwrap_or_default();
     let target = Target::new(&state_repository(&settings.backup_to), credentials)?;
+    let directory = target.path().and_then(Path::parent).map(Path::to_owned);
+    let local = context.background.run(move || local_disk::warning(&directory?)).await?;
+    context.wellbeing.set_warning(WarningKind::BackupTargetLocal, local);
     let checked = target.clone();
     if let Some(directory) = context.background.run(move || checked.check_persistent()).await?? {
         sandbox::refuse_private_tmp(&directory.to_string_lossy())?;

@@ -100,6 +100,28 @@ async fn workers_cannot_open_the_state_and_the_key_opens_new_repositories() {
     }
 }
 
+#[tokio::test]
+async fn backups_to_an_unmounted_share_cause_warnings() {
+    const WARNINGS: [&str; 2] = ["on the leader's own disk", "on that worker's own disk"];
+    let cluster = Cluster::with_lease(1, LEASE * 20).await;
+    let worker = cluster.worker("worker-1").await;
+    let mut home = worker.ready(&cluster.managers[0]).await;
+    use_volume(&cluster, &mut home).await;
+    // Unlike /tmp, this is rarely a file system of its own.
+    let directory = tempfile::tempdir_in("/proc/self/root/var/tmp").unwrap();
+    let share = directory.path().join("share/backups");
+    cluster.control(0).update_data_settings(target(share.to_str().unwrap(), None)).await.unwrap();
+    let (ticket, _) = order_backup(&cluster, &mut home).await;
+    finish_backup(&mut home, ticket).await;
+    let are_shown = async |expected: bool| {
+        let shown = cluster.info(0).await?.warnings.concat();
+        WARNINGS.iter().all(|text| shown.contains(text) == expected).then_some(())
+    };
+    eventually("both warnings", async || are_shown(true).await).await;
+    cluster.control(0).update_data_settings(target("", None)).await.unwrap();
+    eventually("the end of the warnings", async || are_shown(false).await).await;
+}
+
 /// Replaces the manager by one that is recovered from a target as 0.3.0 wrote it. The part data/1 has a backup there.
 async fn recover_from_shared_key(cluster: &mut Cluster, backups: &Path, key: &str) {
     let (header, mut state) = saved_state(cluster).await;

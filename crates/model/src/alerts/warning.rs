@@ -58,6 +58,8 @@ warning_kinds! {
     BackupPasswords: "backup_passwords", "the backup target";
     BackupStateKey: "backup_state_key", "the backup target";
     BackupSecondWriter: "backup_second_writer", "the backup target";
+    BackupTargetLocal: "backup_target_local", "the backup target";
+    BackupTargetNotShared: "backup_target_not_shared", "the backup target";
     StateBackupFailed: "state_backup_failed", "the last backup of the cluster's state failed";
     StateBackupOverdue: "state_backup_overdue", "the backup of the cluster's state is overdue";
     VolumeLost: "volume_lost", "volume ";

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use cluster_client::{Client, Error};
 use cluster_input::quote::one_line;
+use cluster_model::alerts::WarningKind;
 use cluster_pb::control::v1::{
-    BackUpVolumeRequest, Backup, ListBackupsRequest, ListBackupsResponse, Volume, VolumePart,
+    BackUpVolumeRequest, Backup, ListBackupsRequest, ListBackupsResponse, ListManagersRequest,
+    Volume, VolumePart,
 };
 use cluster_wire::backups::SET_ASIDE;
 use serde::Serialize;
@@ -105,10 +107,26 @@ pub async fn run(work: Work, args: &Args, invocation: &mut Invocation) -> Result
         let (id, facts) = (backup.short_id(), backup.facts());
         invocation.printer.say(&format!("{}: backup {id} ({facts}) {what}", view.part));
     }
+    Box::pin(warn_of_local_target(invocation)).await?;
     match args.wait.output {
         Format::Json => invocation.printer.json(&view),
         Format::Table => invocation.printer.data(&view.part),
     }
+}
+
+/// A backup succeeds even if the share is not mounted, so this repeats what the leader has noticed.
+async fn warn_of_local_target(invocation: &mut Invocation) -> Result<(), Error> {
+    use WarningKind::{BackupTargetLocal, BackupTargetNotShared};
+    // The backup does not fail with this request.
+    let managers = invocation.client()?.list_managers(ListManagersRequest::default()).await;
+    for warning in managers.unwrap_or_default().leader_warnings {
+        if let Some(BackupTargetLocal | BackupTargetNotShared) =
+            WarningKind::from_name(&warning.kind)
+        {
+            invocation.printer.say(&format!("warning: {}", warning.text));
+        }
+    }
+    Ok(())
 }
 
 /// The members of a set have consecutive tickets. Their order is unknown if the backup was already running.

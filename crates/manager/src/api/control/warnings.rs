@@ -71,6 +71,8 @@ fn is_additional(kind: Kind) -> bool {
         | Kind::BackupPasswords
         | Kind::BackupStateKey
         | Kind::BackupSecondWriter
+        | Kind::BackupTargetLocal
+        | Kind::BackupTargetNotShared
         | Kind::StateBackupFailed
         | Kind::StateBackupOverdue
         | Kind::VolumeLost

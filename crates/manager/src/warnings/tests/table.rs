@@ -167,6 +167,8 @@ pub fn warning_row(kind: W) -> Switch {
         W::BackupPasswords => |f, on| from_leader(f, on, W::BackupPasswords),
         W::BackupStateKey => |f, on| from_leader(f, on, W::BackupStateKey),
         W::BackupSecondWriter => |f, on| from_leader(f, on, W::BackupSecondWriter),
+        W::BackupTargetLocal => |f, on| from_leader(f, on, W::BackupTargetLocal),
+        W::BackupTargetNotShared => |f, on| from_leader(f, on, W::BackupTargetNotShared),
         W::StateBackupFailed => |f, on| f.observed.settings.state_backup_error = text(on, "full"),
         W::StateBackupOverdue => {
             |f, on| f.observed.settings.state_backup_at_ms = if on { 1 } else { f.now_ms() }

@@ -5,7 +5,7 @@ use cluster_pb::control::v1::{
     BackUpVolumeRequest, BackUpVolumeResponse, Backup, CancelRestoreRequest, CancelRestoreResponse,
     ListBackupsRequest, ListBackupsResponse, PartBackups, RestoreVolumeRequest,
     RestoreVolumeResponse, RollBackDataRequest, RollBackDataResponse, RolledBackPart, SecondCopy,
-    SetAside, TakeOverVolumeRequest, TakeOverVolumeResponse, VolumePart, VolumeSnapshot,
+    SetAside, TakeOverVolumeRequest, TakeOverVolumeResponse, VolumePart, VolumeSnapshot, Warning,
 };
 use serde_json::{Value, json};
 
@@ -286,4 +286,16 @@ fn a_rollback_with_data_shows_its_plan_first() {
     let (ran, manager) = run(&[first, failed], "service rollback --with-data -y postgres");
     assert!(ran.code == 1 && ran.err.contains("no such snapshot"), "{}", ran.err);
     assert_eq!(asked(manager), [(4, true), (4, false)]);
+}
+
+#[test]
+fn backup_repeats_the_warning_about_a_local_target() {
+    let mut script = story(two_copies(), &[part()]);
+    let warning =
+        |kind: &str| Warning { kind: kind.into(), text: kind.into(), ..Default::default() };
+    script.managers.leader_warnings =
+        ["backup_target_local", "manager_not_replaced"].map(warning).into();
+    let (ran, _manager) = crate::testing::run(script, &["volume", "backup", "--detach", "db"]);
+    has(&ran.err, &["warning: backup_target_local"]);
+    assert!(ran.code == 0 && !ran.err.contains("manager_not_replaced"), "{}", ran.err);
 }
