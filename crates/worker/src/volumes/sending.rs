@@ -41,9 +41,8 @@ const FIRST: &str = "--sparse";
 const LAST: &str = "--inplace";
 /// Files went away while they were copied.
 const VANISHED: i32 = 24;
-/// Some files were not copied, and the sending rsync says why. It says the second of a file that shrank meanwhile.
+/// Some files were not copied, and the sending rsync says why.
 const PARTIAL: i32 = 23;
-const SHRUNK: &str = "No data available (61)";
 /// Tasks may stop for as long as such a round took.
 const SHORT: Duration = Duration::from_secs(5);
 const ROUNDS_MAX: usize = 5;
@@ -291,7 +290,7 @@ pub fn judge(output: &Output, last: bool) -> Result<(), String> {
     let mut troubles = said.lines().filter(|line| line.starts_with("rsync: "));
     let is_by_writers = match output.status.code() {
         Some(VANISHED) => true,
-        Some(PARTIAL) => troubles.all(|line| line.ends_with(SHRUNK)),
+        Some(PARTIAL) => troubles.all(is_caused_by_writer),
         _ => false,
     };
     if output.status.success() || is_by_writers && !last {
@@ -299,6 +298,15 @@ pub fn judge(output: &Output, last: bool) -> Result<(), String> {
     }
     let first = said.lines().find(|line| !line.trim().is_empty());
     Err(first.map_or_else(|| format!("rsync ended with {}", output.status), str::to_owned))
+}
+
+/// Whether an error line is about a file that shrank, or that vanished before its ACL or extended attributes were read.
+/// rsync has the same exit code for these as for a failing disk.
+fn is_caused_by_writer(line: &str) -> bool {
+    let call = line.trim_start_matches("rsync: ").trim_start_matches("[sender] ");
+    let reads_attributes = call.starts_with("get_acl: ") || call.starts_with("get_xattr_");
+    line.ends_with("No data available (61)")
+        || reads_attributes && line.ends_with("No such file or directory (2)")
 }
 
 /// Everything in the folder is on the disk when this returns.

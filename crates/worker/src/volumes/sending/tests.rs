@@ -130,6 +130,15 @@ fn only_what_writers_cause_is_forgiven_and_never_in_the_last_round() {
     let shrunk = ended("rsync: [sender] read errors mapping \"/from/wal\": No data available (61)");
     assert_eq!(judge(&shrunk, false), Ok(()));
     judge(&shrunk, true).expect_err("nobody writes");
+    for (call, is_forgiven) in [
+        ("[sender] get_acl: sys_acl_get_file(./db-journal, ACL_TYPE_ACCESS)", true),
+        ("[sender] get_xattr_names: llistxattr(\"/from/db-journal\",1024) failed", true),
+        ("[sender] change_dir \"/from\" failed", false),
+    ] {
+        let vanished = ended(&format!("rsync: {call}: No such file or directory (2)"));
+        assert_eq!(judge(&vanished, false).is_ok(), is_forgiven, "{call}");
+        judge(&vanished, true).expect_err("nobody writes");
+    }
     let broken = ended("rsync: [sender] read errors mapping \"/from/wal\": Input/output error (5)");
     judge(&broken, false).expect_err("the disk fails");
 }
