@@ -17,7 +17,7 @@ use cluster_pb::types::v1 as pb;
 
 use super::outcome::has_ended;
 use super::present::{Present, name_of, stack_of};
-use super::{fixed, routes};
+use super::{fixed, routes, short_names};
 use crate::commands::service::{check as spec, docker_socket, order};
 
 /// An error that one line of a Compose file causes.
@@ -74,6 +74,7 @@ pub fn notices(stack: &Stack, present: &Present) -> Vec<String> {
     notices.extend(fixed::made_anew(stack, present));
     notices.extend(folders_of_nodes(stack, present));
     notices.extend(data_apart(stack, present));
+    notices.extend(short_names::notices(stack, present));
     notices
 }
 

@@ -71,6 +71,24 @@ fn networks_come_before_the_services_in_them() {
 }
 
 #[test]
+fn deploy_suggests_the_full_name_of_a_service_in_another_stack() {
+    for (keys, is_suggested) in [
+        ("environment: {URL: 'postgres://app:word@db.blog:5432/app'}", true),
+        ("command: serve --peers=tasks.db.blog", true),
+        ("environment: {A: db.blog.cluster.internal, B: my-db.blog, C: web.shop}", false),
+    ] {
+        let script = with(service("blog_db", "blog", 81));
+        let (ran, _manager) = run(script, &format!("{WEB}    {keys}\n"), &["deploy", "--detach"]);
+        assert_eq!(
+            (ran.code, ran.err.contains(".cluster.internal")),
+            (0, is_suggested),
+            "{keys}: {}",
+            ran.err
+        );
+    }
+}
+
+#[test]
 fn nothing_is_changed_when_something_cannot_work() {
     let external = format!("{WEB}    networks: [proxy]\nnetworks: {{proxy: {{external: true}}}}\n");
     let many = format!("{WEB}    deploy: {{replicas: 1000000}}\n");
