@@ -191,9 +191,10 @@ fn fill_0_3_0(ctl: &Ctl<'_>) {
 ";
     ctl.good(&format!("stack deploy --detach -c {} later", file("later.yml", queued)));
 
-    // The only directory to which the confined manager can write.
+    // The only directory to which the confined manager can write. Paths in /var/tmp are refused because systemd
+    // empties it, which does not happen in a lab, so the directory is named through a link.
     let backups = ctl.cluster.lab().data_path(MANAGER).join("backups");
-    ctl.good(&format!("cluster update --backup-to {}", backups.display()));
+    ctl.good(&format!("cluster update --backup-to /proc/self/root{}", backups.display()));
     // If a worker came first, it would create the directory as root.
     until("the state has a backup", SOON, || match &ctl.json("cluster info")["data"] {
         data if data["state_backup_at_ms"].is_number() => Ok(()),

@@ -252,7 +252,8 @@ fn a_large_database_and_a_server_without_data_are_back_within_a_minute() {
         assert!(flag == "--go" || took < Duration::from_secs(60));
     }
     drop(writer);
-    docker.good(&["stack", "rm", "shop"]);
+    // Docker's `stack rm` fails if it reaches the network before the tasks have ended.
+    docker.good(&["service", "rm", "shop_db", "shop_web"]);
     docker.good(&["run", "--detach", "--name", "plain", "--publish", "8081:80", "web:1"]);
     let visitor = Counter::of(&cluster, 8081, "/");
     for flag in ["--go", "--back"].repeat(3) {
