@@ -47,6 +47,7 @@ use self::reports::Batch;
 use self::scraping::Scraping;
 use self::table::SessionTable;
 use self::usage::UsageTable;
+use self::volumes::VolumeIndex;
 use crate::clock::ClusterClock;
 use crate::metrics::failures::FailureCounters;
 use crate::peers::Peers;
@@ -72,6 +73,7 @@ pub struct Dispatch {
     pub scraping: Scraping,
     pub endpoints: EndpointFeed,
     pub counts: KeptCounts,
+    volumes: VolumeIndex,
     pub failures: FailureCounters,
     reports: mpsc::Sender<Batch>,
     /// Turns for the first messages of sessions.
@@ -107,6 +109,7 @@ impl Dispatch {
             scraping: Scraping::default(),
             endpoints: EndpointFeed::default(),
             counts: KeptCounts::default(),
+            volumes: VolumeIndex::default(),
             reports,
             openings: Semaphore::new(OPENINGS),
             sessions,

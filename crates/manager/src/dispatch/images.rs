@@ -23,6 +23,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 
 use super::table::SessionTable;
+use super::volumes::VolumeIndex;
 use crate::ids::{self, mint};
 use crate::peers::Peers;
 
@@ -118,14 +119,16 @@ impl ImageRequests {
         request: &pb::ImageRequest,
         patience: Duration,
     ) -> Vec<ImageAnswer> {
-        let mut able = self.sessions.with_images();
-        match nodes {
+        let is_able =
+            |node: &NodeId| self.sessions.get(*node).is_some_and(|it| it.knows.image_requests);
+        let able: BTreeSet<NodeId> = match nodes {
             [] => {
+                let all = self.sessions.with_images();
                 let any = usize::try_from(mint() % 1024).unwrap_or_default();
-                able = able.get(any % able.len().max(1)).copied().into_iter().collect();
+                all.get(any % all.len().max(1)).copied().into_iter().collect()
             }
-            _ => able.retain(|node| nodes.contains(node)),
-        }
+            _ => nodes.iter().copied().filter(is_able).collect(),
+        };
         let asked = able.into_iter().map(|node| async move {
             let reply = self.ask(node, request, patience).await.ok()?;
             Some(ImageAnswer { node_id: node.to_string(), reply: Some(reply) })
@@ -195,12 +198,13 @@ pub fn login_for(state: &State, image: &str) -> Option<pb::Login> {
 }
 
 /// The logins for the images that a node's tasks may have to pull.
-pub fn logins_for_node(state: &State, node: NodeId) -> pb::Logins {
+pub(super) fn logins_for_node(state: &State, node: NodeId, volumes: &VolumeIndex) -> pb::Logins {
     if state.logins().next().is_none() {
         return pb::Logins::default();
     }
     let runs = |task: &&Task| task.desired <= Desired::Running && !task.status.state.is_terminal();
-    let coming = state.transfers().filter(|(.., transfer)| transfer.to == node);
+    let transfers = volumes.of_node(state, node).has_transfers(state).then(|| state.transfers());
+    let coming = transfers.into_iter().flatten().filter(|(.., transfer)| transfer.to == node);
     let images: BTreeSet<&str> = state
         .tasks_of_node(node)
         .filter(runs)

@@ -1,6 +1,5 @@
 //! Compares each new view with the last one, marks what sessions have to look at, and publishes endpoints.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -26,8 +25,6 @@ pub async fn run(dispatch: Arc<Dispatch>) {
     let mut last = State::default();
     // When the next delta of endpoints may be sent, and whether one waits for that.
     let (mut next_delta, mut delta_waits) = (Instant::now(), false);
-    // The volumes with a restore in progress. Searching for them would visit all volumes at each write.
-    let mut restoring = BTreeSet::new();
     loop {
         tokio::select! {
             changed = feed.changed() => if changed.is_err() { return },
@@ -37,17 +34,9 @@ pub async fn run(dispatch: Arc<Dispatch>) {
         let state = dispatch.raft.view().state;
         let changes = state.changes(&last);
         dispatch.counts.follow(&last, &state, &changes);
-        let had_restores = !restoring.is_empty();
-        for name in &changes.volumes {
-            match state
-                .volume(name)
-                .is_some_and(|it| it.parts.values().any(|part| part.restore.is_some()))
-            {
-                true => restoring.insert(name.clone()),
-                false => restoring.remove(name),
-            };
-        }
-        route(&dispatch, &last, &state, &changes, had_restores || !restoring.is_empty());
+        let had_restores = dispatch.volumes.has_restores();
+        dispatch.volumes.follow(&state, &changes.volumes);
+        route(&dispatch, &last, &state, &changes, had_restores || dispatch.volumes.has_restores());
         let now = Instant::now();
         delta_waits = now < next_delta && dispatch.endpoints.is_behind(&state);
         if !delta_waits {

@@ -1,6 +1,7 @@
 //! What a worker has to know of volumes: what its tasks get, and what it has to do beside them.
 
 mod backup_sets;
+mod index;
 mod isolation;
 mod protection;
 mod reports;
@@ -18,9 +19,10 @@ use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_planner::transfers;
 use cluster_raft::RaftNode;
 
+use super::Dispatch;
 use super::images::{ImageRequests, with_digest};
-use crate::clock::ClusterClock;
 use crate::store;
+pub(super) use index::{NodeVolumes, VolumeIndex};
 pub(super) use isolation::{is_hidden, tasks_awaiting_restore};
 use protection::Named;
 pub use protection::{repository, wake_protected};
@@ -54,19 +56,21 @@ pub fn of_task(state: &State, task: &Task) -> Vec<pb::TaskVolume> {
     kept.chain(mounted).collect()
 }
 
-pub fn work(state: &State, node: NodeId) -> pb::VolumeWork {
+pub(super) fn work(state: &State, node: NodeId, volumes: &NodeVolumes) -> pb::VolumeWork {
     let discard = state.discards().filter(|(of, _)| *of == node);
     let mut work = pb::VolumeWork {
-        send: state.sendings(node).filter_map(|sending| send(state, &sending)).collect(),
-        receive: receive(state, node),
         discard: discard.map(|(_, of)| copy(of)).collect(),
-        sizes: sizes(state, node),
+        sizes: sizes(state, node, volumes),
         ..pb::VolumeWork::default()
     };
+    if volumes.has_transfers(state) {
+        work.send = state.sendings(node).filter_map(|sending| send(state, &sending)).collect();
+        work.receive = receive(state, node);
+    }
     if state.has_had_protection() {
-        protection::add(state, node, &mut work);
+        protection::add(state, node, volumes, &mut work);
         backup_sets::add_partners(state, &mut work.restore);
-        work.isolate = isolation::isolated_tasks(state, node);
+        work.isolate = isolation::isolated_tasks(state, node, volumes);
     }
     work
 }
@@ -139,8 +143,8 @@ async fn ask_sizes(workers: &ImageRequests, parts: Vec<(NodeId, Vec<pb::SizedPar
     measured.collect()
 }
 
-fn sizes(state: &State, node: NodeId) -> Vec<pb::SizedPart> {
-    let here = protection::parts(state).filter(|it| it.kept.home == node && it.kept.written);
+fn sizes(state: &State, node: NodeId, volumes: &NodeVolumes) -> Vec<pb::SizedPart> {
+    let here = volumes.parts(state).filter(|it| it.kept.home == node && it.kept.written);
     let parts = here.map(|part| pb::SizedPart {
         copy: part.copy(part.kept.epoch),
         size_bytes: part.volume.spec.size_of(part.kept.form),
@@ -189,9 +193,13 @@ fn copy(copy: &PartCopy) -> pb::PartCopy {
 }
 
 /// Records what a worker did. It repeats its report until the work that it is sent reflects it.
-pub async fn record(raft: &RaftNode, clock: &ClusterClock, node: NodeId, report: pb::VolumeReport) {
+pub async fn record(dispatch: &Dispatch, node: NodeId, report: pb::VolumeReport) {
+    let Dispatch { raft, clock, volumes, .. } = dispatch;
     let at_ms = clock.now_ms();
-    let changes = raft.look(|view| reports::changes(&view.state, node, &report, at_ms));
+    let changes = raft.look(|view| {
+        let volumes = volumes.of_node(&view.state, node);
+        reports::changes(&view.state, node, &volumes, &report, at_ms)
+    });
     let changes = changes.into_iter().map(|change| Command::ChangeData { change, at_ms });
     for command in changes.chain(moved(raft, node, report, at_ms)).collect::<Vec<_>>() {
         if let Err(failure) = store::propose(raft, command).await {

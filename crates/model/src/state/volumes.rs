@@ -29,7 +29,7 @@ impl State {
     }
 
     /// Volumes that have other copies of their parts, or on other ways, or another size or protection.
-    pub(crate) fn volumes_moved_since(&self, then: &State) -> Vec<String> {
+    pub fn volumes_moved_since(&self, then: &State) -> Vec<String> {
         let nothing = OrdMap::new();
         let of = |state: &State| state.fourth().map(|fourth| fourth.volumes.clone());
         let (old, new) = (of(then).unwrap_or_default(), of(self).unwrap_or_default());

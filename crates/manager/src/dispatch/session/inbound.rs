@@ -199,9 +199,7 @@ impl<'a> Inbound<'a> {
             Some(In::VolumeReport(report)) => {
                 live_nodes.seen(node);
                 let dispatch = self.dispatch.clone();
-                tokio::spawn(async move {
-                    volumes::record(&dispatch.raft, &dispatch.clock, node, report).await
-                });
+                tokio::spawn(async move { volumes::record(&dispatch, node, report).await });
             }
             Some(In::KeptImagesWanted(_)) => {
                 live_nodes.seen(node);

@@ -7,12 +7,19 @@ use cluster_model::spec::Mode;
 use cluster_model::{Changes, NodeId, State, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 
-use super::protection::parts;
+use super::NodeVolumes;
+use super::protection::{Named, parts};
 
 /// Includes tasks that have not started, and those between two attempts of a restore. A task is listed once for each of
 /// its parts that is being restored.
 pub fn tasks_awaiting_restore(state: &State) -> impl Iterator<Item = &Task> {
-    let parts = parts(state).take_while(|_| state.has_had_protection());
+    awaiting_restore(state, parts(state).take_while(|_| state.has_had_protection()))
+}
+
+fn awaiting_restore<'a>(
+    state: &'a State,
+    parts: impl Iterator<Item = Named<'a>>,
+) -> impl Iterator<Item = &'a Task> {
     let restored = parts.map(|part| part.kept).filter(|part| part.restore.is_some());
     let tasks = restored.flat_map(|part| part.tasks.iter()).filter_map(|id| state.task(*id));
     tasks.filter(|task| state.awaits_restore(task))
@@ -30,8 +37,13 @@ pub fn is_hidden(state: &State, task: &Task) -> bool {
     state.awaits_restore(task) && !(is_only_replica() && state.peer_services(task).next().is_some())
 }
 
-pub(super) fn isolated_tasks(state: &State, node: NodeId) -> Vec<pb::IsolatedTask> {
-    let tasks = tasks_awaiting_restore(state).filter(|task| task.node == Some(node));
+pub(super) fn isolated_tasks(
+    state: &State,
+    node: NodeId,
+    volumes: &NodeVolumes,
+) -> Vec<pb::IsolatedTask> {
+    let tasks =
+        awaiting_restore(state, volumes.parts(state)).filter(|task| task.node == Some(node));
     let tasks: BTreeMap<TaskId, &Task> = tasks.map(|task| (task.id, task)).collect();
     tasks.into_values().map(|task| isolated_task(state, task)).collect()
 }

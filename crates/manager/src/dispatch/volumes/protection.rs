@@ -14,7 +14,7 @@ use cluster_model::{Changes, NodeId, State};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_planner::data::backups::serving_task;
 
-use super::{backup_sets, copy, images_of, isolation};
+use super::{NodeVolumes, backup_sets, copy, images_of, isolation};
 
 /// A part with its names.
 #[derive(Clone, Copy)]
@@ -48,8 +48,8 @@ pub(super) fn parts(state: &State) -> impl Iterator<Item = Named<'_>> {
     })
 }
 
-pub(super) fn add(state: &State, node: NodeId, work: &mut pb::VolumeWork) {
-    for part in parts(state) {
+pub(super) fn add(state: &State, node: NodeId, volumes: &NodeVolumes, work: &mut pb::VolumeWork) {
+    for part in volumes.parts(state) {
         for second in part.kept.replicas() {
             work.ship.extend((part.kept.home == node).then(|| ship(state, part, second)).flatten());
             work.hold.extend((second.node == node).then(|| hold(state, part, second)));

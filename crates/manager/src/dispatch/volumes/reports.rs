@@ -8,7 +8,8 @@ use cluster_model::volume::restoring::Snapshot;
 use cluster_model::{NodeId, State};
 use cluster_pb::dispatcher::v1 as pb;
 
-use super::protection::{Named, parts};
+use super::NodeVolumes;
+use super::protection::Named;
 
 /// Of a worker's words in the state.
 const TEXT_MAX: usize = 500;
@@ -18,11 +19,12 @@ const SNAPSHOTS_MAX: usize = 32;
 pub(super) fn changes(
     state: &State,
     node: NodeId,
+    volumes: &NodeVolumes,
     report: &pb::VolumeReport,
     now_ms: u64,
 ) -> Vec<DataChange> {
     let mut changes = Vec::new();
-    for part in parts(state).take_while(|_| state.has_had_protection()) {
+    for part in volumes.parts(state).take_while(|_| state.has_had_protection()) {
         let is_home = part.kept.home == node;
         let shipped = part.kept.replicas().map(|replica| shipped(replica, report, now_ms));
         let of_home = shipped.chain([snapshots(part, report, now_ms)]);

@@ -9,7 +9,7 @@
 //! so a task can overwrite its files in a full volume, but only while no snapshot shares their blocks. A base would also
 //! keep the space of deleted files. Neither would show as a further loss of free space.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -181,19 +181,20 @@ impl Shipper {
     pub(super) async fn look_after_bases(&self) {
         let mut tick = tokio::time::interval(LOOK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut looking, mut busy) = (FuturesUnordered::new(), Vec::new());
+        let (mut looking, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
         loop {
             tokio::select! {
                 biased;
-                Some(copy) = looking.next() => busy.retain(|other| *other != copy),
+                Some(copy) = looking.next() => {
+                    busy.remove(&copy);
+                }
                 _ = tick.tick() => {
                     let sizes = self.volumes.wanted.borrow().sizes.clone();
                     let homes = sizes.iter().filter_map(|part| named(&part.copy).ok());
                     let mut copies: Vec<PathBuf> = lock(&self.bases.0).keys().cloned().collect();
                     copies.extend(homes.map(|copy| self.volumes.node.data.part(&copy)));
                     for copy in copies {
-                        if !busy.contains(&copy) {
-                            busy.push(copy.clone());
+                        if busy.insert(copy.clone()) {
                             looking.push(self.look_at(copy));
                         }
                     }

@@ -1,7 +1,7 @@
 //! The volumes of one container go in one round, and their snapshots are of one moment: a database with its log in one
 //! and its tables in another must find both as after a power cut.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -19,12 +19,16 @@ impl Shipper {
         let mut all = self.all();
         all.retain(|other| other.peer().node_id == node_id);
         let containers = self.volumes.holds.containers();
+        let mut partners_by_copy = BTreeMap::<_, BTreeSet<_>>::new();
+        for (_, copies) in &containers {
+            for copy in copies {
+                partners_by_copy.entry(copy).or_default().extend(copies.iter().cloned());
+            }
+        }
         for other in &all {
-            let own = containers.iter().filter(|(_, copies)| copies.contains(&other.folder));
-            let partners: BTreeSet<_> = own.flat_map(|(_, copies)| copies.clone()).collect();
             // What a container wrote last is shipped after its end.
-            if !partners.is_empty() {
-                lock(&other.schedule).partners = partners;
+            if let Some(partners) = partners_by_copy.get(&other.folder) {
+                lock(&other.schedule).partners.clone_from(partners);
             }
         }
         let mut folders = BTreeSet::from([shipment.folder.clone()]);

@@ -67,7 +67,7 @@ impl Outbound<'_> {
 
     /// Sends the credentials for images that the worker may have to pull, before the tasks that need them.
     async fn logins(&mut self, state: &State) -> Result<(), Failure> {
-        let logins = images::logins_for_node(state, self.who.node);
+        let logins = images::logins_for_node(state, self.who.node, &self.dispatch.volumes);
         if logins == self.logins {
             return Ok(());
         }
@@ -102,7 +102,8 @@ impl Outbound<'_> {
             return Ok(());
         }
         // Sent even when empty: the worker may still be doing what an earlier session asked for.
-        let work = volumes::work(state, self.who.node);
+        let own = self.dispatch.volumes.of_node(state, self.who.node);
+        let work = volumes::work(state, self.who.node, &own);
         if self.volume_work.as_ref() == Some(&work) {
             return Ok(());
         }
