@@ -7,6 +7,8 @@
 mod cluster;
 #[path = "manager/loopback.rs"]
 mod loopback;
+#[path = "manager/sessions.rs"]
+mod sessions;
 
 use std::time::Duration;
 
@@ -83,6 +85,7 @@ async fn run(mut cluster: Cluster, services: u64) -> Result<()> {
     sleep(IDLE).await;
     end_case("leader-loops");
     lists(&mut cluster, usize::try_from(services)?).await?;
+    Box::pin(backups_and_sessions(&mut cluster, usize::try_from(services)?)).await?;
     // Like `stack rm`, this empties the queue first.
     for service in (services..services + services / 10).map(cluster::name) {
         cluster.control.remove_service(pb::RemoveServiceRequest { service, version: None }).await?;
@@ -93,6 +96,34 @@ async fn run(mut cluster: Cluster, services: u64) -> Result<()> {
         cluster.control.remove_service(request).await?;
     }
     end_case("RemoveService");
+    Ok(())
+}
+
+async fn backups_and_sessions(cluster: &mut Cluster, services: usize) -> Result<()> {
+    cluster.add_backups().await?;
+    end_case("setup");
+    sleep(IDLE).await;
+    end_case("backup-loops");
+    // Opening is not counted, because each worker receives the endpoints of all services.
+    let mut sessions = sessions::open(cluster, services)?;
+    sleep(Duration::from_secs(5)).await;
+    end_case("setup");
+    sleep(IDLE).await;
+    end_case("session-loops");
+    let dispatch = cluster.manager.context().dispatch.clone();
+    for _ in 0..100 {
+        dispatch.sessions.wake_all();
+        sleep(Duration::from_millis(1)).await;
+    }
+    end_case("session-wakes");
+    sessions.try_join_next().transpose()?.transpose()?;
+    ensure!(dispatch.sessions.count() == sessions.len(), "some nodes have no session");
+    let request = pb::ListBackupsRequest { volume: cluster::name(0), part: "1".into() };
+    let listed = cluster.control.list_backups(request).await?.into_inner().backups.len();
+    ensure!(listed == services, "ListBackups returned {listed} objects");
+    end_case("ListBackups");
+    sessions.shutdown().await;
+    sleep(Duration::from_secs(1)).await;
     Ok(())
 }
 

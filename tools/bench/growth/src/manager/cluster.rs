@@ -13,11 +13,15 @@ use cluster_identity::{Context, KeyAndCsr};
 use cluster_manager::cli::Cli;
 use cluster_manager::lifecycle::Manager;
 use cluster_manager::lifecycle::host::Host;
+use cluster_model::cluster::Secret;
 use cluster_model::understanding::UNDERSTANDS;
+use cluster_model::volume::backups::{Backup, Method, Work};
+use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::{Command, NodeDescription, NodeId, Observed, StatusReport};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::types::v1::{self as types, FileKind};
+use cluster_planner::data::backups::run_for;
 use cluster_raft::{RaftConfig, Threads};
 use cluster_sim::client::Access;
 use cluster_sim::disk::MachineDisk;
@@ -35,7 +39,8 @@ const KINDS: [FileKind; 2] = [FileKind::Secret, FileKind::Config];
 pub struct Cluster {
     pub manager: Manager,
     pub control: ControlClient<Channel>,
-    /// Reserves the address that the targets of alerts and logs name. Nothing is sent there.
+    pub net: Net,
+    /// Reserves the address that the targets of alerts, logs and backups name. Nothing is sent there.
     target: TcpListener,
 }
 
@@ -66,7 +71,8 @@ impl Cluster {
         sleep(5 * SECOND).await;
         let admin = Context::load(&directory.join("admin.json"))?;
         let control = Access::new(&admin, vec![ADDRESS.to_string()], &host.net)?.control(0)?;
-        let mut cluster = Self { manager, control, target: TcpListener::bind("127.0.0.1:0")? };
+        let mut cluster =
+            Self { manager, control, net: host.net, target: TcpListener::bind("127.0.0.1:0")? };
         cluster.add_targets().await?;
         Ok(cluster)
     }
@@ -211,6 +217,42 @@ impl Cluster {
             ..Default::default()
         };
         self.control.create_service(request).await?;
+        Ok(())
+    }
+
+    /// Sets a backup target, and records a backup of each volume. The credentials are invalid, so the leader's loops
+    /// fail just before they would start restic.
+    pub async fn add_backups(&self) -> Result<()> {
+        let context = self.manager.context();
+        let settings = DataChange::Settings {
+            backup_to: Some(format!("s3:http://{}/backups", self.target.local_addr()?)),
+            backup_credentials: Some(name(0)),
+            second_copy: None,
+            key: Secret::new("key".to_owned()),
+        };
+        let mut changes = vec![DataChange::SeparatePasswords, settings];
+        let (state, at_ms) = (context.raft.view().state, context.clock.now_ms());
+        for ((name, volume), ticket) in state.volumes().zip(1..) {
+            for (part, stored) in &volume.parts {
+                let at = PartAt { volume: name.to_owned(), part: *part, epoch: stored.epoch };
+                let run = run_for(&state, &at, Work::Backup, ticket, at_ms)
+                    .map_err(anyhow::Error::msg)?;
+                let backup = Some(Backup {
+                    id: "00ff00ff".into(),
+                    at_ms,
+                    bytes: 1,
+                    method: Method::Snapshot,
+                });
+                let steps = [
+                    PartChange::BeginRun { run, after: None },
+                    PartChange::Finished { ticket, error: None, backup },
+                ];
+                changes.extend(steps.map(|change| DataChange::Part { at: at.clone(), change }));
+            }
+        }
+        for change in changes {
+            Box::pin(context.change_data(change)).await?;
+        }
         Ok(())
     }
 

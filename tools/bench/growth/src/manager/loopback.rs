@@ -29,7 +29,7 @@ impl Network for Loopback {
     }
 
     fn listen(&self, _: SocketAddr) -> io::Result<Listener> {
-        let (sender, receiver) = mpsc::channel(16);
+        let (sender, receiver) = mpsc::channel(1024);
         self.0.set(sender).map_err(|_| io::ErrorKind::AddrInUse)?;
         Ok(Listener::other(Box::new(Backlog(receiver))))
     }

@@ -29,9 +29,9 @@ pub fn count(bin_dir: &Path, services: u64) -> Result<Counts> {
     counts.remove("setup");
     // The fixed cost of timers would hide the growth of the loops.
     let fixed = counts.remove("empty-leader").context("no count for the empty leader")?;
-    counts
-        .entry("leader-loops".to_owned())
-        .and_modify(|count| *count = count.saturating_sub(fixed));
+    for (_, count) in counts.iter_mut().filter(|(case, _)| case.ends_with("-loops")) {
+        *count = count.saturating_sub(fixed);
+    }
     Ok(counts)
 }
 
@@ -40,9 +40,6 @@ mod tests {
     use std::fs;
 
     use super::*;
-
-    /// This RPC concerns one part of one volume, and returns what restic prints on a worker.
-    const UNCOUNTED: &str = "ListBackups";
 
     #[test]
     fn every_list_rpc_has_a_count() {
@@ -54,10 +51,9 @@ mod tests {
         let uncounted: Vec<_> = rpcs
             .filter(|rpc| rpc.starts_with("List") && !cases.contains(&format!("{rpc:?}")))
             .collect();
-        assert_eq!(
-            uncounted,
-            [UNCOUNTED],
-            "add a case to tools/bench/growth/src/manager.rs, and run `cargo xtask bench check --update`"
+        assert!(
+            uncounted.is_empty(),
+            "add {uncounted:?} to tools/bench/growth/src/manager.rs, and run `cargo xtask bench check --update`"
         );
     }
 }
