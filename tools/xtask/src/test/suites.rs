@@ -168,6 +168,7 @@ const DATA: Suite = Suite {
         "cluster-tests::it volumes::",
         "cluster-tests::software durable::",
         "cluster-tests::software moves::",
+        "cluster-worker::it backups::locks::",
     ],
     tools: &[setup::DATA, python::TOOLS],
     prepare: |_| {
