@@ -167,9 +167,9 @@ fn last_hour_counts_child_processes_that_were_killed_for_memory() {
             if table.contains(" 2 processes killed for memory") { Ok(()) } else { Err(table) }
         });
     }
-    let last_hour = &row(&cluster, &["top"], "parent").expect("a row")["last_hour"];
+    let parent = row(&cluster, &["top"], "parent").expect("a row");
     assert_eq!(
-        (last_hour["oom_kills"].as_u64(), last_hour["failures"].as_u64()),
+        (parent["oom_kills"].as_u64(), parent["last_hour"]["failures"].as_u64()),
         (Some(2), Some(0))
     );
 }

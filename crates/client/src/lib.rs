@@ -4,6 +4,9 @@
 //! when that one fails, and repeats a request only where that is safe. [`contexts`] finds the managers' addresses and
 //! the user's certificate, [`view`] has objects as `--output json` prints them. `examples/client` is a whole program.
 //!
+//! Later releases add fields to the protobuf messages, so build a request with `..Default::default()`, and match a response
+//! with `..`.
+//!
 //! What never lives here: parsing of command lines, printing, and rules of the cluster.
 #![warn(missing_docs)]
 

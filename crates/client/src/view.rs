@@ -12,7 +12,7 @@ mod service;
 mod task;
 mod usage;
 
-pub use self::alerts::{AlertTargetView, AlertsView, MailView, TroubleView, WarningView};
+pub use self::alerts::{AlertTargetView, AlertsView, MailView, TroubleView};
 pub use self::data::DataView;
 pub use self::event::ClusterEventView;
 pub use self::history::{EventView, ExplainView, RevisionView, RolloutView, RunView, SlotView};

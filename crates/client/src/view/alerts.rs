@@ -19,8 +19,6 @@ pub struct AlertTargetView {
     pub url: String,
     /// json, slack, discord, teams or text
     pub format: String,
-    /// The name of the secret with its HTTP headers, if it has one.
-    pub header_secret: Option<String>,
     pub recipients: Vec<String>,
     pub only: Vec<String>,
     pub only_when_down: bool,
@@ -39,8 +37,6 @@ pub struct AlertTargetView {
 #[derive(Debug, Serialize)]
 pub struct TroubleView {
     pub kind: String,
-    /// The kind of warning, if `kind` is `warning`.
-    pub warning: String,
     pub object: String,
     /// Null: unknown.
     pub since_ms: Option<u64>,
@@ -58,20 +54,6 @@ pub struct MailView {
     /// The name of a secret.
     pub login: String,
     pub has_ca: bool,
-}
-
-#[derive(Debug, Serialize)]
-pub struct WarningView {
-    pub kind: String,
-    pub object: String,
-    pub text: String,
-    pub services: Vec<String>,
-}
-
-impl From<pb::Warning> for WarningView {
-    fn from(pb::Warning { kind, object, text, services }: pb::Warning) -> Self {
-        Self { kind, object, text, services }
-    }
 }
 
 fn moment(ms: u64) -> Option<u64> {
@@ -97,7 +79,6 @@ impl From<pb::AlertTargetStatus> for AlertTargetView {
             kind: target.kind,
             url: target.url,
             format: target.format,
-            header_secret: Some(target.header_secret).filter(|name| !name.is_empty()),
             recipients: target.recipients,
             only: target.only,
             only_when_down: target.only_when_down,
@@ -114,7 +95,7 @@ impl From<pb::AlertTargetStatus> for AlertTargetView {
 
 impl From<pb::Trouble> for TroubleView {
     fn from(trouble: pb::Trouble) -> Self {
-        let pb::Trouble { kind, object, since_ms, text, more, cause, warning } = trouble;
-        Self { kind, warning, object, since_ms: moment(since_ms), text, more, cause }
+        let pb::Trouble { kind, object, since_ms, text, more, cause, .. } = trouble;
+        Self { kind, object, since_ms: moment(since_ms), text, more, cause }
     }
 }

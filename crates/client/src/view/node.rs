@@ -144,8 +144,6 @@ pub struct ClusterView {
     /// The settings for all volumes.
     pub data: DataView,
     pub warnings: Vec<String>,
-    /// The warnings with their kinds and objects. Empty if the managers are older than 0.4.0.
-    pub warning_details: Vec<super::WarningView>,
 }
 
 #[derive(Debug, Serialize)]
@@ -218,7 +216,6 @@ impl From<control::GetClusterResponse> for ClusterView {
             data: DataView::default(),
             snapshot_keep: cluster.snapshot_keep,
             warnings: cluster.warnings,
-            warning_details: Vec::new(),
         }
     }
 }

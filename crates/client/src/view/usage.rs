@@ -62,21 +62,13 @@ pub struct FailuresView {
     pub more: bool,
     /// Of the latest.
     pub cause: String,
-    /// Processes that the kernel killed for lack of memory, in tasks that still run.
-    pub oom_kills: u64,
-}
-
-impl FailuresView {
-    fn new(failures: Option<pb::Failures>, in_use: Option<pb::InUse>) -> Self {
-        Self { oom_kills: in_use.map_or(0, |in_use| in_use.oom_kills_last_hour), ..failures.into() }
-    }
 }
 
 impl From<pb::ServiceUsage> for ServiceUsageView {
     fn from(service: pb::ServiceUsage) -> Self {
         let pb::ServiceUsage { id, name, running, desired, in_use, unmeasured, last_hour } =
             service;
-        let (in_use, last_hour) = (in_use.into(), FailuresView::new(last_hour, in_use));
+        let (in_use, last_hour) = (in_use.into(), last_hour.into());
         Self { id, name, running, desired, unmeasured, in_use, last_hour }
     }
 }
@@ -84,13 +76,7 @@ impl From<pb::ServiceUsage> for ServiceUsageView {
 impl From<pb::TaskUsage> for TaskUsageView {
     fn from(task: pb::TaskUsage) -> Self {
         let pb::TaskUsage { id, name, node_name, in_use, last_hour } = task;
-        Self {
-            id,
-            name,
-            node: node_name,
-            in_use: in_use.into(),
-            last_hour: FailuresView::new(last_hour, in_use),
-        }
+        Self { id, name, node: node_name, in_use: in_use.into(), last_hour: last_hour.into() }
     }
 }
 
@@ -123,6 +109,6 @@ impl From<Option<pb::InUse>> for InUseView {
 impl From<Option<pb::Failures>> for FailuresView {
     fn from(failures: Option<pb::Failures>) -> Self {
         let pb::Failures { count, more, cause } = failures.unwrap_or_default();
-        Self { failures: count, more, cause, oom_kills: 0 }
+        Self { failures: count, more, cause }
     }
 }

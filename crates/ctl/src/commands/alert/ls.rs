@@ -3,7 +3,8 @@
 use cluster_client::Error;
 use cluster_client::view::{AlertTargetView, AlertsView};
 use cluster_input::quote::one_line;
-use cluster_pb::control::v1::ListAlertsRequest;
+use cluster_pb::control::v1::{ListAlertsRequest, ListAlertsResponse};
+use serde_json::{Value, json};
 
 use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table};
@@ -17,13 +18,14 @@ pub struct Args {
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListAlertsRequest { stale: args.show.stale };
-    let view = AlertsView::from(invocation.client()?.list_alerts(request).await?);
+    let response = invocation.client()?.list_alerts(request).await?;
+    let view = AlertsView::from(response.clone());
     let (printer, now_ms) = (&mut invocation.printer, invocation.clock.now_ms());
     if args.show.quiet {
         return view.targets.iter().try_for_each(|target| printer.data(&target.name));
     }
     if args.show.output == Format::Json {
-        return printer.json(&view);
+        return printer.json(&to_json(&view, response));
     }
     let mut targets = Table::new(["NAME", "KIND", "TO", "ONLY", "STATUS"]).last_below();
     for target in &view.targets {
@@ -60,6 +62,19 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     printer.raw(b"\n")?;
     printer.table(&troubles)
+}
+
+/// The released views cannot gain fields, so later ones are added here.
+fn to_json(view: &AlertsView, response: ListAlertsResponse) -> Value {
+    let mut json = json!(view);
+    for (index, status) in response.targets.into_iter().enumerate() {
+        let secret = status.target.map(|it| it.header_secret).filter(|name| !name.is_empty());
+        json["targets"][index]["header_secret"] = secret.into();
+    }
+    for (index, trouble) in response.troubles.into_iter().enumerate() {
+        json["troubles"][index]["warning"] = trouble.warning.into();
+    }
+    json
 }
 
 fn status(target: &AlertTargetView, now_ms: u64) -> String {

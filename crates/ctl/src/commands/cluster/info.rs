@@ -8,6 +8,7 @@ use cluster_pb::control::v1::{
     ListWarningsRequest,
 };
 use cluster_wire::{Code, warnings};
+use serde_json::{Value, json};
 
 use crate::commands::manager::heard;
 use crate::invocation::Invocation;
@@ -22,6 +23,14 @@ pub struct Args {
 
     #[command(flatten)]
     show: Show,
+}
+
+#[derive(serde::Serialize)]
+struct ClusterInfo {
+    #[serde(flatten)]
+    view: ClusterView,
+    /// The warnings with their kinds and objects. It is empty if the managers are older than 0.4.0.
+    warning_details: Vec<Value>,
 }
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
@@ -44,11 +53,14 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             added => added?,
         }
     }
+    let mut warning_details = Vec::new();
     if client.lists_warnings() {
         match client.list_warnings(ListWarningsRequest { stale: args.show.stale }).await {
             Ok(listed) => {
                 view.warnings.extend(listed.additional_texts);
-                view.warning_details = listed.warnings.into_iter().map(Into::into).collect();
+                warning_details.extend(listed.warnings.into_iter().map(|it| {
+                    json!({"kind": it.kind, "object": it.object, "text": it.text, "services": it.services})
+                }));
             }
             Err(error) if error.code == Some(Code::OlderManager) => {}
             Err(error) => return Err(error),
@@ -58,7 +70,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         return invocation.printer.focus(&docker::info(&view), shape);
     }
     if args.show.output == Format::Json {
-        return invocation.printer.json(&view);
+        return invocation.printer.json(&ClusterInfo { view, warning_details });
     }
     let rows = [
         ("id", view.id.clone()),

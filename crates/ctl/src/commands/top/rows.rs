@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use cluster_client::view::{
     FailuresView, InUseView, NodeUsageView, ServiceUsageView, TaskUsageView,
 };
-use cluster_pb::control::v1::{GetUsageRequest, GetUsageResponse};
+use cluster_pb::control::v1::{GetUsageRequest, GetUsageResponse, InUse};
 use serde::Serialize;
 
 use crate::output::Table;
@@ -33,8 +33,16 @@ pub struct Rows {
 #[derive(Serialize)]
 #[serde(untagged)]
 pub enum Row {
-    Service(ServiceUsageView),
-    Task(TaskUsageView),
+    Service {
+        #[serde(flatten)]
+        view: ServiceUsageView,
+        oom_kills: u64,
+    },
+    Task {
+        #[serde(flatten)]
+        view: TaskUsageView,
+        oom_kills: u64,
+    },
     Node(NodeUsageView),
 }
 
@@ -49,12 +57,25 @@ impl Rows {
     pub fn of(request: &GetUsageRequest, response: GetUsageResponse) -> Self {
         let GetUsageResponse { services, tasks, nodes, notices } = response;
         let [of_services, of_tasks, of_nodes] = HEADERS;
+        let killed = |in_use: Option<InUse>| in_use.map_or(0, |it| it.oom_kills_last_hour);
         let (header, list) = if request.nodes {
             (of_nodes, nodes.into_iter().map(|it| Row::Node(it.into())).collect())
         } else if request.service.is_empty() {
-            (of_services, services.into_iter().map(|it| Row::Service(it.into())).collect())
+            (
+                of_services,
+                services
+                    .into_iter()
+                    .map(|it| Row::Service { oom_kills: killed(it.in_use), view: it.into() })
+                    .collect(),
+            )
         } else {
-            (of_tasks, tasks.into_iter().map(|it| Row::Task(it.into())).collect())
+            (
+                of_tasks,
+                tasks
+                    .into_iter()
+                    .map(|it| Row::Task { oom_kills: killed(it.in_use), view: it.into() })
+                    .collect(),
+            )
         };
         Self { header, list, notices }
     }
@@ -86,7 +107,7 @@ impl Rows {
         let filter = filter.to_lowercase();
         let has = |name: &str| name.to_lowercase().contains(&filter);
         for row in &self.list {
-            if has(row.parts().0) || matches!(row, Row::Task(task) if has(&task.node)) {
+            if has(row.parts().0) || matches!(row, Row::Task { view, .. } if has(&view.node)) {
                 table.push(row.cells());
             }
         }
@@ -100,23 +121,29 @@ impl Rows {
 impl Row {
     fn parts(&self) -> (&str, &InUseView) {
         match self {
-            Row::Service(service) => (&service.name, &service.in_use),
-            Row::Task(task) => (&task.name, &task.in_use),
+            Row::Service { view, .. } => (&view.name, &view.in_use),
+            Row::Task { view, .. } => (&view.name, &view.in_use),
             Row::Node(node) => (&node.name, &node.in_use),
         }
     }
 
     fn cells(&self) -> Vec<String> {
         let (second, last) = match self {
-            Row::Service(it) => (format!("{}/{}", it.running, it.desired), failures(&it.last_hour)),
-            Row::Task(task) => (task.node.clone(), failures(&task.last_hour)),
+            Row::Service { view, oom_kills } => (
+                format!("{}/{}", view.running, view.desired),
+                failures(&view.last_hour, *oom_kills),
+            ),
+            Row::Task { view, oom_kills } => {
+                (view.node.clone(), failures(&view.last_hour, *oom_kills))
+            }
             Row::Node(node) => (
                 if node.state == "ready" { node.tasks.to_string() } else { node.state.clone() },
                 node.disk_free_bytes.map_or(GAP.to_owned(), bytes),
             ),
         };
         let (name, used) = self.parts();
-        let mark = if matches!(self, Row::Service(it) if it.unmeasured > 0) { "+" } else { "" };
+        let mark =
+            if matches!(self, Row::Service { view, .. } if view.unmeasured > 0) { "+" } else { "" };
         let amount = |text: Option<String>| text.map_or(GAP.to_owned(), |text| text + mark);
         let share = |ratio: Option<f64>| ratio.map(|it| format!("{:.0}%", it * 100.0));
         vec![
@@ -146,7 +173,7 @@ fn rates((first, second): (u64, u64)) -> String {
     format!("{}/{} {unit}/s", shown(first), shown(second))
 }
 
-fn failures(FailuresView { failures, more, cause, oom_kills }: &FailuresView) -> String {
+fn failures(FailuresView { failures, more, cause }: &FailuresView, oom_kills: u64) -> String {
     let failed = match (failures, more) {
         (0, _) => String::new(),
         (1, false) => format!("1 failure: {cause}"),
