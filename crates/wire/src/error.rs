@@ -61,7 +61,7 @@ codes! {
     NotNow = "E0112", FailedPrecondition, false, "`clusterctl service inspect SERVICE` shows where the service stands";
     QuorumAtRisk = "E0113", FailedPrecondition, true, "`clusterctl manager ls` shows which managers are heard";
     NetworkInUse = "E0114", FailedPrecondition, false, "`clusterctl service update --network-rm` takes a service out of it";
-    FileInUse = "E0115", FailedPrecondition, false, "`clusterctl service update --secret-rm` or `--config-rm` takes it from a service";
+    FileInUse = "E0115", FailedPrecondition, false, "`clusterctl service update --secret-rm` or `--config-rm` takes it from a service; `alert rm` or `log-target rm` removes a target";
     VolumeInUse = "E0116", FailedPrecondition, false, "`clusterctl service rm` or `service update --mount-rm` lets go of it";
     HasData = "E0117", FailedPrecondition, false, "move it away with `clusterctl volume move`, or use --force to give it up; only what has a second copy or a backup comes back";
     NoCertificate = "E0201", Unauthenticated, false, "use a context of this cluster (`clusterctl context ls`)";

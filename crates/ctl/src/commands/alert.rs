@@ -68,9 +68,6 @@ async fn test(args: &Names, invocation: &mut Invocation) -> Result<(), Error> {
 fn with_hint(error: Error) -> Error {
     match error.code {
         Some(Code::NotFound) => error.hint("`clusterctl alert ls` lists the targets"),
-        Some(Code::NameTaken) => {
-            error.hint("choose another name, or `clusterctl alert rm` the target first")
-        }
         _ => error,
     }
 }

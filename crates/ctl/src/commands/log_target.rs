@@ -47,13 +47,7 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
 
 fn with_hint(error: Error) -> Error {
     match error.code {
-        // It may be the secret that is missing.
-        Some(Code::NotFound) if error.to_string().contains("log target") => {
-            error.hint("`clusterctl log-target ls` lists the log targets")
-        }
-        Some(Code::NameTaken) => {
-            error.hint("choose another name, or `clusterctl log-target rm` the target first")
-        }
+        Some(Code::NotFound) => error.hint("`clusterctl log-target ls` lists the log targets"),
         _ => error,
     }
 }

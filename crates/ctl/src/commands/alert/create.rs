@@ -7,8 +7,8 @@ use cluster_client::Error;
 use cluster_compose::stack::LABEL;
 use cluster_pb::control::v1::{AlertTarget, CreateAlertTargetRequest};
 use cluster_pb::types::v1::Service;
+use cluster_wire::Code;
 
-use super::with_hint;
 use crate::flags::pem;
 use crate::invocation::Invocation;
 
@@ -122,5 +122,15 @@ fn expected_format(url: &str) -> Option<&'static str> {
             Some("teams")
         }
         _ => None,
+    }
+}
+
+fn with_hint(error: Error) -> Error {
+    match error.code {
+        Some(Code::NotFound) => error.hint("`clusterctl secret ls` lists the secrets"),
+        Some(Code::NameTaken) => {
+            error.hint("choose another name, or `clusterctl alert rm` the target first")
+        }
+        _ => error,
     }
 }

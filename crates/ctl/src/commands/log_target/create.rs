@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use cluster_client::Error;
 use cluster_model::log_target::CA_BYTES_MAX;
 use cluster_pb::control::v1::{CreateLogTargetRequest, LogFilter};
+use cluster_wire::Code;
 
-use super::with_hint;
 use crate::commands::service::registry::warn;
 use crate::invocation::Invocation;
 
@@ -67,5 +67,15 @@ fn read_ca(path: &Path) -> Result<String, Error> {
     match File::open(path).and_then(|file| cluster_input::text::read(file, CA_BYTES_MAX as u64)) {
         Ok(pem) if pem.is_empty() => Err(unusable(&"it is empty")),
         read => read.map_err(|error| unusable(&error)),
+    }
+}
+
+fn with_hint(error: Error) -> Error {
+    match error.code {
+        Some(Code::NotFound) => error.hint("`clusterctl secret ls` lists the secrets"),
+        Some(Code::NameTaken) => {
+            error.hint("choose another name, or `clusterctl log-target rm` the target first")
+        }
+        _ => error,
     }
 }
