@@ -101,11 +101,11 @@ impl Mailer {
         let _ = timeout(QUIT_TIMEOUT, Box::pin(connection.abort())).await;
         let RecipientReplies { accepted, mut errors } = replies.map_err(|error| refused(&error))?;
         // Temporary refusals come first, because they are why the message still waits.
-        errors.sort_by_key(|(_, error)| error.is_permanent());
+        errors.sort_by_key(|(_, error)| rejects_recipient(error));
         let Some((_, first)) = errors.first() else { return Ok(()) };
         let names: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
         let reason = format!("no mail for {}: {}", names.join(", "), refused(first).reason);
-        let permanent = errors.into_iter().filter(|(_, error)| error.is_permanent());
+        let permanent = errors.into_iter().filter(|(_, error)| rejects_recipient(error));
         let rejected = permanent.map(|(address, _)| address).collect();
         Err(Refused {
             scope: RefusalScope::Recipients { accepted, rejected },
@@ -197,4 +197,10 @@ fn refused(error: &Error) -> Refused {
     let is_about_content = code.is_some_and(|code| ABOUT_CONTENT.contains(&code));
     let scope = if is_about_content { RefusalScope::Message } else { RefusalScope::Target };
     Refused { scope, ..Refused::new(&reason) }
+}
+
+/// Whether a reply to `RCPT` is final. Old servers reply with 552 when a message has too many recipients, and RFC 5321,
+/// section 4.5.3.1.10, asks clients to treat that as temporary.
+fn rejects_recipient(error: &Error) -> bool {
+    error.is_permanent() && error.status().map(u16::from) != Some(552)
 }
