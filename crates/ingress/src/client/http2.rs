@@ -33,7 +33,7 @@ use crate::{Connection, memory, request};
 /// h2 closes a connection on which the overhead of small buffered frames exceeds this. At this size, a stream can fill
 /// its window with messages of 16 bytes.
 const SMALL_FRAME_BUDGET: usize = 4 << 20;
-/// While memory is short, a connection's further requests wait, because each response needs buffers.
+/// While memory is short, a connection's further requests wait or are refused, because each response needs buffers.
 const STREAMS_UNDER_MEMORY_PRESSURE: usize = 8;
 
 pub async fn serve(client: &Arc<Client>, mut stream: Box<dyn Connection>) {
@@ -101,6 +101,11 @@ impl Server<'_> {
         {
             return respond.send_reset(Reason::HTTP_1_1_REQUIRED);
         }
+        // An upload must not wait, because its unread data would fill the window that the running uploads need.
+        let may_wait = request.body().is_end_stream();
+        if !may_wait && is_over_limit(self.client, &self.running) {
+            return respond.send_reset(Reason::REFUSED_STREAM);
+        }
         let responder = Responder::new(respond);
         let (head, stream) = request.into_parts();
         let body = Http2Body::new(stream, &head.headers, &self.windows, responder.clone());
@@ -108,19 +113,26 @@ impl Server<'_> {
         // The future is large. Boxing it avoids copying it into and within the spawned task.
         let handler = Box::pin(request::handle(self.client, request));
         let (client, running) = (self.client.clone(), self.running.clone());
-        tokio::spawn(async move {
-            while running.load(Relaxed) >= STREAMS_UNDER_MEMORY_PRESSURE
-                && !client.shared.has_room()
-            {
-                if responder.unless_reset(pin!(sleep(memory::PERIOD))).await.is_none() {
-                    return;
-                }
-            }
+        if !may_wait {
             running.fetch_add(1, Relaxed);
+        }
+        tokio::spawn(async move {
+            if may_wait {
+                while is_over_limit(&client, &running) {
+                    if responder.unless_reset(pin!(sleep(memory::PERIOD))).await.is_none() {
+                        return;
+                    }
+                }
+                running.fetch_add(1, Relaxed);
+            }
             if let Some(response) = responder.unless_reset(handler).await {
                 responder.send(response).await;
             }
             running.fetch_sub(1, Relaxed);
         });
     }
+}
+
+fn is_over_limit(client: &Client, running: &AtomicUsize) -> bool {
+    running.load(Relaxed) >= STREAMS_UNDER_MEMORY_PRESSURE && !client.shared.has_room()
 }

@@ -2,10 +2,11 @@
 
 use std::fs;
 
+use h2::Reason;
 use http::Request;
 use tempfile::TempDir;
 
-use super::bursts::{END_HEADERS, HEADERS, POST, frame, preface};
+use super::bursts::{END_HEADERS, END_STREAM, HEADERS, POST, frame, preface};
 use super::http2;
 use super::peer::{Peer, soon, until};
 use super::world::{World, route};
@@ -13,6 +14,7 @@ use crate::limits::Limits;
 use crate::memory::PERIOD;
 use crate::{MemoryLimit, Options, lock};
 
+const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 const LIMIT: u32 = 16 << 20;
@@ -87,16 +89,21 @@ async fn stalled_uploads_leave_a_large_window_for_one_that_progresses() {
 }
 
 #[tokio::test]
-async fn further_streams_wait_while_memory_is_short() {
+async fn further_requests_wait_and_further_uploads_are_refused_while_memory_is_short() {
     let (mut world, cgroup) = world_in_cgroup().await;
     let _task = world.played("web", [route("a.test")]).await;
     let (mut client, _) = begin_uploads(&world, 0).await;
     fs::write(cgroup.path().join("memory.current"), LIMIT.to_string()).unwrap();
     tokio::time::sleep(PERIOD).await;
-    let heads = (0..20).flat_map(|index| frame(HEADERS, END_HEADERS, 2 * index + 1, POST));
+    let heads =
+        (0..20).flat_map(|index| frame(HEADERS, END_HEADERS | END_STREAM, 2 * index + 1, POST));
     client.send_bytes(&heads.collect::<Vec<_>>()).await;
     let started = || lock(&world.tasks.calls).len();
     until(|| started() >= 8).await;
+
+    client.send_bytes(&frame(HEADERS, END_HEADERS, 41, POST)).await;
+    let reset = frame(RST_STREAM, 0, 41, &u32::from(Reason::REFUSED_STREAM).to_be_bytes());
+    assert_eq!(client.bytes(reset.len()).await, reset);
     assert_eq!(started(), 8);
     fs::write(cgroup.path().join("memory.current"), "0").unwrap();
     until(|| started() == 20).await;
