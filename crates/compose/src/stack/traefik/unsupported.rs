@@ -51,6 +51,10 @@ fn is_harmless(key: &[&str], value: &str, spec: &pb::ServiceSpec) -> bool {
     match key {
         // Visitors do not notice how Traefik is observed.
         ["accesslog" | "api" | "global" | "log" | "metrics" | "ping" | "pilot" | "tracing", ..]
+        | ["entrypoints", _, "observability", ..]
+        | ["experimental", "otlplogs"]
+        // These only declare a name.
+        | ["entrypoints" | "certificatesresolvers", _]
         // Traefik 1 has these names for the same purposes.
         | ["checknewversion" | "debug" | "loglevel" | "sendanonymoususage" | "traefiklog" | "web", ..]
         // `Proxy::read` evaluates these.

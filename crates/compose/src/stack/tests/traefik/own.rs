@@ -175,7 +175,8 @@ fn harmless_settings_do_not_keep_a_traefik() {
     let text = with_flags(
         "--api.insecure, --log.level=DEBUG, --accesslog, --certificatesresolvers.r.acme.tlschallenge, \
          '--certificatesresolvers.r.acme.caserver=https://acme-v02.api.letsencrypt.org/directory', \
-         --entrypoints.a.forwardedheaders.insecure=false",
+         --entrypoints.a.forwardedheaders.insecure=false, --entrypoints.a.observability.accesslogs=false, \
+         --experimental.otlplogs, --entrypoints.a=true, --certificatesresolvers.r=true",
     );
     let stack = beside(&text, &[], false, true);
     assert_eq!((stack.services.len(), routes_of(&stack).len()), (1, 1), "{}", told(&stack));
