@@ -1,7 +1,6 @@
 //! Detects a backup target on the machine's own disk. A share that is not mounted looks exactly like a directory that
 //! was chosen on purpose, so this is a warning, which a marker file turns off.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 const MARKER: &str = "local-disk-is-intended";
@@ -10,7 +9,8 @@ const SYSTEM_DIRECTORIES: [&str; 2] = ["/", "/var/lib"];
 
 /// Blocks while a file server hangs.
 pub fn warning(target: &Path) -> Option<String> {
-    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let device = |path: &Path| mounted_device(&mountinfo, &path.canonicalize().ok()?);
     let own = target.ancestors().find_map(device)?;
     let is_local = SYSTEM_DIRECTORIES.iter().any(|it| device(Path::new(it)) == Some(own));
     let marker = target.join(MARKER);
@@ -24,9 +24,34 @@ pub fn warning(target: &Path) -> Option<String> {
     })
 }
 
+/// The device number of the file system that contains `path`. Unlike `st_dev`, it is the same for all subvolumes of btrfs.
+fn mounted_device<'a>(mountinfo: &'a str, path: &Path) -> Option<&'a str> {
+    // The longest mount point decides, and among equal ones the last.
+    mountinfo
+        .lines()
+        .filter_map(|line| {
+            let mut fields = line.split(' ');
+            let (device, mount_point) = (fields.nth(2)?, fields.nth(1)?.replace("\\040", " "));
+            path.starts_with(&mount_point).then_some((device, mount_point.len()))
+        })
+        .max_by_key(|(_, length)| *length)
+        .map(|(device, _)| device)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn subvolumes_belong_to_the_device_of_their_file_system() {
+        let mountinfo = "29 1 0:30 /@ / rw - btrfs /dev/vda rw\n\
+            30 29 0:30 /@srv /srv rw - btrfs /dev/vda rw\n\
+            31 30 0:41 / /srv/my\\040share rw - autofs systemd-1 rw\n\
+            32 31 0:42 / /srv/my\\040share rw - nfs4 nas:/share rw\n";
+        let device = |path| mounted_device(mountinfo, Path::new(path));
+        assert_eq!([device("/"), device("/srv/backups")], [Some("0:30"); 2]);
+        assert_eq!(device("/srv/my share/backups"), Some("0:42"));
+    }
 
     #[test]
     fn only_an_unmarked_directory_on_the_system_disk_causes_a_warning() {
