@@ -85,11 +85,12 @@ fn route(dispatch: &Dispatch, old: &State, new: &State, changes: &Changes, has_r
         sessions.wake_all();
     }
     let has_other_ingress_nodes = old.ingress_settings().nodes != new.ingress_settings().nodes;
-    let is_ingress = |state: &State, id| state.node(id).is_some_and(|it| state.is_ingress_node(it));
+    let is_ingress = |state: &State, id| state.node(id).is_some_and(|it| state.serves_routes(it));
     if has_other_ingress_nodes
         || changes.nodes.iter().any(|id| is_ingress(old, *id) != is_ingress(new, *id))
     {
-        let has_several = new.nodes().filter(|node| new.is_ingress_node(node)).nth(1).is_some();
+        // Nodes that are down count too, so that an outage does not change whom a route's `allow` admits.
+        let has_several = new.nodes().filter(|node| new.serves_routes(node)).nth(1).is_some();
         if dispatch.endpoints.has_several_ingress_nodes.swap(has_several, SeqCst) != has_several {
             sessions.wake_all();
         }
