@@ -359,6 +359,18 @@ tests:
     - exp_labels: {severity: warning, cluster: "old"}
       exp_annotations: {summary: "The backup of the cluster's state failed or is overdue: clusterctl cluster info"}
 
+- name: an alert stays open while the next leader has not been scraped
+  interval: 15s
+  input_series:
+  - {series: 'cluster_volume_backup_failed{volume="db", part="1", instance="old"}', values: 1x39 stale}
+  - {series: 'cluster_volume_backup_failed{volume="db", part="1", instance="new"}', values: _x42 1x20}
+  alert_rule_test:
+  - eval_time: 12m
+    alertname: ClusterBackupFailed
+    exp_alerts:
+    - exp_labels: {severity: warning, volume: "db", part: "1"}
+      exp_annotations: {summary: "The last backup of db/1 failed: clusterctl cluster info"}
+
 - name: a host has no certificate
   interval: 1m
   input_series:

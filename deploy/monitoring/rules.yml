@@ -1,5 +1,6 @@
 # Alert rules for the jobs that `clusterctl metrics config` writes; name this file in `rule_files`.
-# Only the leader reports services and nodes. `max by` keeps an alert the same one when another manager takes over.
+# Only the leader reports services and nodes. `max by` keeps an alert the same one when another manager takes over,
+# and `keep_firing_for`, which needs Prometheus 2.42, keeps it open until that manager has been scraped.
 groups:
 - name: cluster
   interval: 10s
@@ -25,6 +26,7 @@ groups:
   - alert: ClusterManagerLags
     expr: max by (cluster, manager) (cluster_lag_entries) > 1000
     for: 5m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.manager }} is behind the leader: clusterctl manager ls"
@@ -37,18 +39,21 @@ groups:
   - alert: ClusterNodeDown
     expr: max by (cluster, node) (cluster_node_up) == 0
     for: 1m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.node }} is down: clusterctl node ls"
   - alert: ClusterNodeDiskFills
     expr: min by (cluster, node) (cluster_node_disk_free_bytes / cluster_node_disk_size_bytes) < 0.1
     for: 5m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "The data folder of {{ $labels.node }} has {{ $value | humanizePercentage }} of its disk left."
   - alert: ClusterNodeMemoryFills
     expr: max by (cluster, node) (cluster_node_memory_ratio) > 0.95
     for: 10m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.node }} is short of memory: clusterctl node top"
@@ -57,6 +62,7 @@ groups:
       max by (cluster, service) (cluster_service_tasks{state="ready"}) == 0
       and max by (cluster, service) (cluster_service_desired_tasks) > 0
     for: 20s
+    keep_firing_for: 1m
     labels: {severity: critical}
     annotations:
       summary: "{{ $labels.service }} has no ready task: clusterctl explain {{ $labels.service }}"
@@ -65,12 +71,14 @@ groups:
       0 < max by (cluster, service) (cluster_service_tasks{state="ready"})
         < max by (cluster, service) (cluster_service_desired_tasks)
     for: 10m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.service }} has too few ready tasks: clusterctl explain {{ $labels.service }}"
   - alert: ClusterRolloutPaused
     expr: max by (cluster, service) (cluster_rollout_paused) == 1
     for: 15m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "The update of {{ $labels.service }} is paused: clusterctl service ps {{ $labels.service }}"
@@ -111,54 +119,63 @@ groups:
       summary: "The kernel killed processes of {{ $labels.name }} for lack of memory."
   - alert: ClusterJobFailed
     expr: max by (cluster, service) (cluster_job_failed) == 1
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "The last run of {{ $labels.service }} failed: clusterctl explain {{ $labels.service }}"
   - alert: ClusterJobOverdue
     expr: max by (cluster, service) (cluster_job_overdue unless cluster_job_failed == 1) == 1
     for: 5m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.service }} has not succeeded on schedule: clusterctl explain {{ $labels.service }}"
   - alert: ClusterVolumeFills
     expr: max by (cluster, volume, part) (cluster_volume_used_bytes / cluster_volume_size_bytes) > 0.9
     for: 5m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.volume }}/{{ $labels.part }} is over 90% full: clusterctl volume ls"
   - alert: ClusterVolumeNotReplicated
     expr: max by (cluster, volume, part) (cluster_volume_replication_up) == 0
     for: 15m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.volume }}/{{ $labels.part }} has no current second copy: clusterctl cluster info"
   - alert: ClusterBackupFailed
     expr: max by (cluster, volume, part) (cluster_volume_backup_failed) == 1
     for: 5m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "The last backup of {{ $labels.volume }}/{{ $labels.part }} failed: clusterctl cluster info"
   - alert: ClusterBackupOverdue
     expr: max by (cluster, volume, part) (cluster_volume_backup_overdue) == 1
     for: 5m
+    keep_firing_for: 1m
     labels: {severity: critical}
     annotations:
       summary: "The backup of {{ $labels.volume }}/{{ $labels.part }} is overdue: clusterctl cluster info"
   - alert: ClusterBackupCheckFailed
     expr: max by (cluster, volume, part) (cluster_volume_backup_check_failed) == 1
     for: 5m
+    keep_firing_for: 1m
     labels: {severity: critical}
     annotations:
       summary: "The backups of {{ $labels.volume }}/{{ $labels.part }} failed their check: clusterctl cluster info"
   - alert: ClusterStateNotBackedUp
     expr: max by (cluster) (cluster_state_backup_failed == 1 or cluster_state_backup_age_seconds > 2 * 3600)
     for: 15m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "The backup of the cluster's state failed or is overdue: clusterctl cluster info"
   - alert: ClusterRouteHasNoCertificate
     expr: max by (cluster, host) (cluster_route_certificate_missing) == 1
     for: 15m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.host }} has no certificate: clusterctl route ls"
@@ -169,11 +186,13 @@ groups:
           < clamp_max(cluster_route_certificate_lifetime_seconds / 4, 30 * 86400)
       )
     for: 15m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "The certificate of {{ $labels.host }} expires soon: clusterctl route ls"
   - alert: ClusterRouteCertificateExpired
     expr: min by (cluster, host) (cluster_route_certificate_expires_seconds) <= 0
+    keep_firing_for: 1m
     labels: {severity: critical}
     annotations:
       summary: "The certificate of {{ $labels.host }} has expired: clusterctl route ls"
@@ -188,6 +207,7 @@ groups:
   - alert: ClusterLogTargetFails
     expr: min by (cluster, target) (cluster_log_target_up) == 0
     for: 10m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "Workers cannot forward logs to {{ $labels.target }}: clusterctl log-target ls"
@@ -202,6 +222,7 @@ groups:
   - alert: ClusterAlertTargetFails
     expr: max by (cluster, target) (cluster_alert_target_up) == 0
     for: 15m
+    keep_firing_for: 1m
     labels: {severity: warning}
     annotations:
       summary: "Alerts do not reach {{ $labels.target }}: clusterctl alert ls"
