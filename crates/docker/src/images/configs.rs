@@ -29,7 +29,7 @@ pub struct ImageConfigs(Mutex<HashMap<String, Arc<Mutex<Entry>>>>);
 enum Entry {
     #[default]
     Unknown,
-    Known(Arc<ImageConfig>),
+    Cached(Arc<ImageConfig>),
     /// The lookup for this task failed. Another task may have the image, so its lookup is not delayed.
     Failed {
         task_id: String,
@@ -74,7 +74,7 @@ impl ImageConfigs {
         let mut entry = entry.lock().await;
         let (task, now) = (container.task, Instant::now());
         match &*entry {
-            Entry::Known(config) => return Some(config.clone()),
+            Entry::Cached(config) => return Some(config.clone()),
             Entry::Failed { task_id, retry_at } if *task_id == task.id && now < *retry_at => {
                 return None;
             }
@@ -86,7 +86,7 @@ impl ImageConfigs {
         let response = timeout_at(deadline, control.inspect_image(request)).await;
         let config = response.ok().and_then(|it| it.ok()?.config).map(Arc::new);
         *entry = match &config {
-            Some(config) => Entry::Known(config.clone()),
+            Some(config) => Entry::Cached(config.clone()),
             None => {
                 Entry::Failed { task_id: task.id.clone(), retry_at: Instant::now() + RETRY_DELAY }
             }
