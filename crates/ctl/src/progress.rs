@@ -122,6 +122,8 @@ pub struct Tracker {
     revision_before: Option<u32>,
     known_failures: Option<BTreeSet<String>>,
     seen: bool,
+    /// The service as it was last observed.
+    service: pb::Service,
     mode: Mode,
     wanted: u32,
     running: u32,
@@ -152,6 +154,7 @@ impl Tracker {
             in_doubt: before.in_doubt,
             known_failures: None,
             seen: false,
+            service: pb::Service::default(),
             mode: Mode::Unspecified,
             wanted: 0,
             running: 0,
@@ -171,6 +174,7 @@ impl Tracker {
     pub fn observe(&mut self, service: &pb::Service, tasks: &[pb::Task], now: Instant) {
         let is_first = !self.seen;
         self.seen = true;
+        self.service.clone_from(service);
         self.mode = service.spec.as_ref().map_or(Mode::Unspecified, pb::ServiceSpec::mode);
         self.wanted = service.desired;
         self.stop_time = stop_time(service.spec.as_ref());
@@ -226,6 +230,10 @@ impl Tracker {
             false => running.filter(|number| self.proven.contains(number)).collect(),
         };
         self.count_running(service, shown == service.desired, now);
+    }
+
+    pub fn service(&self) -> &pb::Service {
+        &self.service
     }
 
     /// Tasks of older revisions, and slots beyond those that are wanted.

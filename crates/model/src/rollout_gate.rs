@@ -33,7 +33,8 @@ pub struct RolloutGate {
     pub published_ports: Vec<u16>,
     /// The task fails if it has not passed this long after its start.
     pub timeout_ms: Option<u64>,
-    /// The task fails earlier if it uses almost no CPU for this long, because it is then no longer starting.
+    /// The task fails earlier if it uses almost no CPU for this long, because it is then no longer starting. This does
+    /// not apply while it listens on no port at all, because it may be waiting for a migration or another service.
     pub idle_timeout_ms: Option<u64>,
     /// A crash within this time after the task became ready counts against the rollout.
     pub monitor_ms: u64,

@@ -8,6 +8,7 @@
 //! sends no more input than was allowed, so signals are never behind it.
 
 mod name;
+mod ports;
 mod processes;
 mod program;
 pub(crate) mod toolbox;
@@ -109,6 +110,9 @@ async fn serve(
     let ended = match places.try_acquire() {
         Ok(_place) => match &start.try_name {
             Some(wanted) => name::run(node, task, wanted, &user).await?,
+            None if start.list_processes && !start.check_ports.is_empty() => {
+                ports::run(node, task, &start.check_ports, &user).await?
+            }
             None if start.list_processes => processes::run(node, task, &user).await?,
             None => program::run(node, task, start, &mut said, &user).await?,
         },

@@ -13,6 +13,7 @@ mod gate_timer;
 pub mod machine;
 pub mod names;
 pub mod options;
+pub(crate) mod ports;
 pub mod record;
 pub mod roster;
 pub mod shared_networks;

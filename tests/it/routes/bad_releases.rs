@@ -50,7 +50,7 @@ const fn release(stack: &'static str, app: &'static str, cause: &'static str) ->
     }
 }
 
-const RELEASES: [Release; 12] = [
+const RELEASES: [Release; 13] = [
     release(
         "crash",
         "environment: {EXIT_AFTER_MS: 0, EXIT_CODE: 3, START_DELAY_MS: 60000}",
@@ -66,6 +66,7 @@ const RELEASES: [Release; 12] = [
         ..release("unhealthy", "environment: {UNHEALTHY: 1}", "unhealthy: /web")
     },
     release("wrong-port", "environment: {PORT: 3000}", "its programs listen on 3000"),
+    // This release takes the whole progress deadline, because it cannot be distinguished from a slow one.
     release("never-listens", "entrypoint: [/web, hang]", "nothing listens on it"),
     release(
         "memory",
@@ -89,6 +90,7 @@ const RELEASES: [Release; 12] = [
         ..release("hanging-migration", "image: 'web:2'", "the job has not finished")
     },
     Release { exit_code: 0, ..release("slow", SLOW, "") },
+    Release { exit_code: 0, ..release("very-slow", "environment: {START_DELAY_MS: 130000}", "") },
     // The check fails long before the program has started.
     Release { exit_code: 0, has_health_check: true, ..release("slow-checked", SLOW, "") },
 ];
@@ -108,12 +110,49 @@ fn bad_releases_fail_and_slow_ones_succeed_while_the_site_answers() {
 }
 
 #[test]
-fn moving_a_route_to_a_closed_port_fails() {
-    let cluster = Cluster::up("moved-route", 1, 1);
-    create(&cluster, "web", &["--route", "app.test,port=80,tls=off"]);
-    let update = |route| ["service", "update", "--wait-timeout=5s", "--route-add", route, "web"];
-    cluster.bad(1, &["nothing listens on port 81"], &update("app.test,port=81,tls=off"));
-    cluster.good(&update("app.test,port=80,tls=off"));
+fn commands_fail_while_a_route_or_a_moved_port_leads_to_a_closed_port() {
+    let cluster = Cluster::up("closed-ports", 1, 1);
+    let good = |command: &str| cluster.good(&command.split(' ').collect::<Vec<_>>());
+    let bad = |command: &str| {
+        let mut args: Vec<&str> = command.split(' ').collect();
+        args.insert(2, "--wait-timeout=10s");
+        cluster.bad(1, &["is not reachable: port 81", "listen on 80"], &args);
+    };
+    create(&cluster, "web", &["--route", "app.test,tls=off", "--publish", "8101:80"]);
+    bad("service update --route-add app.test,port=81,tls=off web");
+    bad("service update --route-add app.test,port=81,tls=off web");
+    good("service scale web=0");
+    bad("service scale web=1");
+    good("service update --route-add app.test,port=80,tls=off --publish-add 9229:9229 web");
+    bad("service update --publish-add 8101:81 web");
+    let repeated = cluster.ctl(&["service", "update", "--publish-add", "8101:81", "web"]);
+    assert!(
+        repeated.code == 0 && repeated.stderr.contains("warning: service web: port 81"),
+        "{repeated:?}"
+    );
+    good(
+        "service update --route-add app.test,port=81,tls=off --update-failure-action continue web",
+    );
+
+    let compose = "services: {app: {image: 'web:1', x-routes: ['shop.test,port=81,tls=off']}}";
+    let deploy = format!("stack deploy shop -c {}", file(&cluster, "shop.yaml", compose));
+    bad(&deploy);
+    bad(&deploy);
+
+    // A change of the mode replaces the service, so the new one has no gate.
+    let compose = |keys| {
+        format!("services: {{app: {{image: 'web:1', x-routes: ['mode.test,tls=off'], {keys}}}}}")
+    };
+    let deploy = |keys| {
+        let path = file(&cluster, "mode.yaml", &compose(keys));
+        cluster.ctl(&["stack", "deploy", "--wait-timeout=20s", "mode", "-c", &path])
+    };
+    assert_eq!(deploy("deploy: {mode: replicated}").code, 0);
+    let replaced = deploy("deploy: {mode: global}, entrypoint: [/web, hang]");
+    assert!(replaced.code == 1 && replaced.stderr.contains("is not reachable"), "{replaced:?}");
+
+    // A new service that listens nowhere may be waiting for what the user creates next.
+    create(&cluster, "late", &["--route", "late.test,tls=off", "--env", "START_DELAY_MS=600000"]);
 }
 
 impl Release {

@@ -248,6 +248,7 @@ pub fn stuck(number: u32, slot: &Slot) -> String {
     };
     match detail.as_str() {
         "" => format!("slot {number}: {state}"),
+        detail if detail.starts_with(state) => format!("slot {number}: {detail}"),
         detail => format!("slot {number}: {state}, {detail}"),
     }
 }

@@ -69,6 +69,7 @@ impl Cause {
             Observed::Lost => Self::NodeLost,
             _ if texts.any(|text| text.starts_with(UNHEALTHY)) => Self::Unhealthy,
             Observed::Rejected => Self::StartFailed,
+            _ if task.failed_to_listen() => Self::StartFailed,
             _ => Self::Exited,
         }
     }

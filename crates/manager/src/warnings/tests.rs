@@ -4,7 +4,7 @@ mod fixture;
 mod table;
 
 use cluster_model::alerts::Phase::{self, Began, Ended};
-use cluster_model::alerts::{AlertChange, Message, Record, Trouble, WarningKind as W};
+use cluster_model::alerts::{AlertChange, Kind, Message, Record, Trouble, WarningKind as W};
 use cluster_model::ingress::Route;
 use cluster_model::spec::Overlap;
 use cluster_model::{Observed, ServiceId, StatusReport, Task, testing};
@@ -75,11 +75,12 @@ fn failed_state_backup_does_not_resolve_the_overdue_one() {
 
 #[test]
 fn unused_published_port_does_not_hide_the_closed_port_of_a_route() {
-    const REMARK: &str =
-        "port 9229 is published, but nothing listens on it (its programs listen on 3000)";
+    const REMARK: &str = "port 9229 is published, but nothing listens on it (its programs listen on 3000); \
+         closed ports: 4000, 80 (default), 9229; has 20 zombie processes";
     let mut f = Fixture::new(&[]);
     let route = |(host, port)| Route { port, ..Route::new(host) };
-    let routes = [("closed.internal", 4000), ("open.internal", 3000)].map(route);
+    let routes =
+        [("closed.internal", 4000), ("default.internal", 0), ("open.internal", 3000)].map(route);
     f.fault = Some(|_, it| {
         (it.state, it.ready, it.message) = (Observed::Running, true, Some(REMARK.into()));
     });
@@ -91,7 +92,60 @@ fn unused_published_port_does_not_hide_the_closed_port_of_a_route() {
             .open_warning(W::RoutePortClosed, &format!("{host}{}", Route::new(host).path))
             .is_some()
     };
-    assert_eq!(["closed.internal", "open.internal"].map(is_reported), [true, false]);
+    assert_eq!(
+        ["closed.internal", "default.internal", "open.internal"].map(is_reported),
+        [true, true, false]
+    );
+}
+
+#[test]
+fn outage_does_not_end_while_the_port_of_the_route_is_closed() {
+    let mut f = Fixture::new(&[]);
+    let is_down = |f: &mut Fixture| {
+        f.run(900);
+        f.state.monitoring().alerts.troubles.contains_key(&Kind::ServiceDown.key("api"))
+    };
+    f.fault = Some(|_, it| (it.state, it.ready) = (Observed::Running, false));
+    f.routed(ServiceId(9), testing::service("api", 1), vec![Route::new("api.internal")]);
+    assert!(is_down(&mut f));
+    f.fault = Some(|_, it| {
+        (it.state, it.ready) = (Observed::Running, true);
+        it.message = Some("port 80 is published, but nothing listens".into());
+    });
+    assert!(is_down(&mut f));
+    f.fault = Some(|_, it| (it.state, it.ready) = (Observed::Running, true));
+    assert!(!is_down(&mut f));
+}
+
+#[test]
+fn outage_of_a_service_without_routes_ends_only_when_it_listens_as_before() {
+    let ready: fn(&Task, &mut StatusReport) =
+        |_, it| (it.state, it.ready) = (Observed::Running, true);
+    let not_ready: fn(&Task, &mut StatusReport) =
+        |_, it| (it.state, it.ready) = (Observed::Running, false);
+    let closed: fn(&Task, &mut StatusReport) = |_, it| {
+        (it.state, it.ready) = (Observed::Running, true);
+        it.message = Some("port 80 is published, but nothing listens".into());
+    };
+    for (before, stays_down) in [(ready, true), (closed, false)] {
+        let mut f = Fixture::new(&[]);
+        f.routed(ServiceId(9), testing::service("api", 1), Vec::new());
+        let is_down = [before, not_ready, closed, ready].map(|fault| {
+            f.fault = Some(fault);
+            f.run(900);
+            f.state.monitoring().alerts.troubles.contains_key(&Kind::ServiceDown.key("api"))
+        });
+        assert_eq!(is_down, [false, true, stays_down, false]);
+    }
+}
+
+#[test]
+fn missing_certificate_is_not_resolved_while_no_worker_serves_routes() {
+    let mut f = Fixture::new(&[]);
+    warning_row(W::CertificateUnavailable)(&mut f, true);
+    assert_eq!(kinds(&f.run(900)), [(Began, Some(W::CertificateUnavailable))]);
+    let messages = switch(&mut f, W::IngressConstraintsUnmet, true);
+    assert_eq!(kinds(&messages), [(Began, Some(W::IngressConstraintsUnmet))]);
 }
 
 #[test]

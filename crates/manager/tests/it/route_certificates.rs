@@ -52,7 +52,7 @@ async fn an_uploaded_certificate_wins_until_it_is_removed() {
                 host,
                 chain,
                 key,
-                immediately: false,
+                keep_until_replaced: true,
             })
             .await
     };

@@ -4,6 +4,8 @@
 //! in this file are therefore part of the protocol between releases, and must not be reworded.
 
 use super::{Task, UNHEALTHY};
+use crate::Service;
+use crate::spec::Protocol;
 
 /// Begins the message of a task whose health check has not passed yet.
 pub const NOT_HEALTHY_YET: &str = "not healthy yet";
@@ -15,9 +17,14 @@ pub const NOTHING_LISTENS: &str = "nothing listens on port ";
 pub const FAILED_GATE: &str = "ended before it had been ready for the update's monitor time";
 /// Precedes the number of processes that were killed while the task kept running. The number 1 is written as a word.
 pub const OOM_KILLED: &str = "out of memory: the kernel killed ";
+/// Precedes the list of all closed ports, if there are several.
+pub const CLOSED_PORTS: &str = "; closed ports: ";
+/// Follows the port of routes that name none, in that list.
+pub const DEFAULT_PORT: &str = " (default)";
 
 const AFTER_CLOSED_PORT: &str = " is published, but ";
-const BEFORE_OPEN_PORTS: &str = "(its programs listen on ";
+/// The second form follows a port that listens on a loopback address only.
+const BEFORE_OPEN_PORTS: [&str; 2] = ["(its programs listen on ", "(open ports: "];
 
 /// The published and routed ports on which a task listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +35,10 @@ pub enum OpenPorts {
 }
 
 impl OpenPorts {
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::Only(ports) if ports.is_empty())
+    }
+
     pub fn contains(&self, port: u16) -> bool {
         match self {
             Self::All => true,
@@ -54,9 +65,34 @@ impl Task {
             let is_checked = self.was_healthy() || self.is_unhealthy();
             return if is_checked { OpenPorts::All } else { OpenPorts::Only(Vec::new()) };
         };
-        let list = rest.split_once(BEFORE_OPEN_PORTS).and_then(|(_, rest)| rest.split_once(')'));
+        let list = BEFORE_OPEN_PORTS.iter().find_map(|it| rest.split_once(it)?.1.split_once(')'));
         let ports = list.map_or("", |(list, _)| list).split(", ");
         OpenPorts::Only(ports.filter_map(|port| port.parse().ok()).collect())
+    }
+
+    /// Returns the container port of a route if the task reported it as closed. `route_port` is 0 for the default port.
+    pub fn closed_route_port(&self, service: &Service, route_port: u16) -> Option<u16> {
+        if let Some((_, list)) = self.message().split_once(CLOSED_PORTS) {
+            let mut entries = list.split(';').next()?.split(", ");
+            return match route_port {
+                0 => entries.find_map(|entry| entry.strip_suffix(DEFAULT_PORT)?.parse().ok()),
+                port => entries.any(|entry| entry.parse() == Ok(port)).then_some(port),
+            };
+        }
+        let (before, _) = self.message().split_once(AFTER_CLOSED_PORT)?;
+        let closed: u16 = before.rsplit(' ').next()?.parse().ok()?;
+        // Only workers know the default port, which depends on the image. It is the one that nothing else names.
+        let published = service.ports.iter().map(|it| (it.protocol, it.target));
+        let of_host = service.spec.task.host_ports.iter().map(|it| (it.protocol, it.target));
+        let is_named = published.chain(of_host).any(|it| it == (Protocol::Tcp, closed))
+            || service.routes().iter().any(|it| it.port == closed);
+        (route_port == closed || (route_port == 0 && !is_named)).then_some(closed)
+    }
+
+    /// Whether the worker stopped the task because it did not listen on a port that its gate requires.
+    pub fn failed_to_listen(&self) -> bool {
+        let error = self.status.details.error.as_deref().unwrap_or_default();
+        self.failed_gate() && error.contains(AFTER_CLOSED_PORT)
     }
 
     /// How many processes of a running task the kernel has killed for lack of memory, if any.

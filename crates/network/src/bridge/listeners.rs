@@ -21,12 +21,12 @@ pub struct Listeners {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unheard {
     Nobody { port: u16, others: Vec<u16> },
-    LoopbackOnly { port: u16 },
+    LoopbackOnly { port: u16, others: Vec<u16> },
 }
 
 /// The kernel's number for a listening socket; these come first in its tables.
 const LISTENING: &str = "0A";
-/// Other ports that are named.
+/// The maximum number of open ports in the description of a closed one.
 const OTHERS_MAX: usize = 8;
 
 impl Listeners {
@@ -69,36 +69,61 @@ impl Listeners {
         self.reachable
     }
 
-    /// What is wrong with sending connections to `port`; `None` when somebody takes them.
-    pub fn unheard(&self, port: u16) -> Option<Unheard> {
-        if self.reachable.contains(&port) {
-            return None;
+    /// Returns those of `ports` that cannot be reached from outside the container.
+    pub fn closed(&self, ports: &[u16]) -> Vec<Unheard> {
+        // Managers derive rollout gates from the listed ports, so the requested ones have priority. Routed ports are last.
+        let requested = ports.iter().rev().filter(|port| self.reachable.contains(port));
+        let mut open = BTreeSet::new();
+        for port in requested.chain(&self.reachable) {
+            if open.len() < OTHERS_MAX {
+                open.insert(*port);
+            }
         }
-        if self.hidden.contains(&port) {
-            return Some(Unheard::LoopbackOnly { port });
-        }
-        let others = self.reachable.iter().copied().take(OTHERS_MAX).collect();
-        Some(Unheard::Nobody { port, others })
+        let describe = |&port: &u16| {
+            let others = open.iter().copied().collect();
+            if self.hidden.contains(&port) {
+                Unheard::LoopbackOnly { port, others }
+            } else {
+                Unheard::Nobody { port, others }
+            }
+        };
+        ports.iter().filter(|port| !self.reachable.contains(port)).map(describe).collect()
+    }
+}
+
+impl Unheard {
+    pub fn port(&self) -> u16 {
+        let (Self::Nobody { port, .. } | Self::LoopbackOnly { port, .. }) = self;
+        *port
+    }
+
+    /// Whether the program listens on another port or address, which suggests that it has finished starting.
+    pub fn listens_elsewhere(&self) -> bool {
+        !matches!(self, Self::Nobody { others, .. } if others.is_empty())
     }
 }
 
 impl fmt::Display for Unheard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
+        let (others, label) = match self {
             Unheard::Nobody { port, others } => {
                 write!(f, "port {port} is published, but nothing listens on it in the container")?;
-                if !others.is_empty() {
-                    let others: Vec<String> = others.iter().map(u16::to_string).collect();
-                    write!(f, " (its programs listen on {})", others.join(", "))?;
-                }
-                Ok(())
+                (others, "its programs listen on")
             }
-            Unheard::LoopbackOnly { port } => write!(
-                f,
-                "port {port} is published, but its program listens on 127.0.0.1 only, which nobody \
-                 outside the container reaches; let it listen on 0.0.0.0"
-            ),
+            Unheard::LoopbackOnly { port, others } => {
+                write!(
+                    f,
+                    "port {port} is published, but its program listens on 127.0.0.1 only, which nobody \
+                     outside the container reaches; let it listen on 0.0.0.0"
+                )?;
+                (others, "open ports:")
+            }
+        };
+        if !others.is_empty() {
+            let others: Vec<String> = others.iter().map(u16::to_string).collect();
+            write!(f, " ({label} {})", others.join(", "))?;
         }
+        Ok(())
     }
 }
 
@@ -121,4 +146,19 @@ fn place(text: &str) -> Option<(IpAddr, u16)> {
         _ => return None,
     };
     Some((address, port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn description_of_a_closed_port_lists_the_requested_open_ports() {
+        let listeners =
+            Listeners { reachable: (1..=20).chain([3000]).collect(), hidden: [9229].into() };
+        let closed = listeners.closed(&[9229, 81, 3000]);
+        assert_eq!(closed.iter().map(Unheard::port).collect::<Vec<_>>(), [9229, 81]);
+        assert!(closed[0].to_string().ends_with("(open ports: 1, 2, 3, 4, 5, 6, 7, 3000)"));
+        assert!(closed[1].to_string().ends_with("listen on 1, 2, 3, 4, 5, 6, 7, 3000)"));
+    }
 }

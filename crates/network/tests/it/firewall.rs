@@ -227,10 +227,10 @@ fn a_published_port_on_which_nothing_listens_is_found() {
         let local = Attachment { ip: Ipv4Addr::LOCALHOST, ..world.container.clone() };
         answer(&local, 5432).await;
         let found = world.bridge.listeners("a").await.unwrap().unwrap();
-        assert_eq!(found.unheard(PORT), None);
-        let nobody = found.unheard(80).unwrap().to_string();
+        assert_eq!(found.closed(&[PORT]), []);
+        let nobody = found.closed(&[80])[0].to_string();
         assert!(nobody.ends_with("(its programs listen on 8080)"), "{nobody}");
-        let hidden = found.unheard(5432).unwrap().to_string();
+        let hidden = found.closed(&[5432])[0].to_string();
         assert!(hidden.contains("127.0.0.1 only"), "{hidden}");
         assert_eq!(world.bridge.listeners("b").await.unwrap(), None);
     });

@@ -120,8 +120,12 @@ fn certificate_warnings(state: &State, now_ms: u64) -> Vec<Warning> {
             Some((name, _)) if issuer(state, route) == Issuer::Nobody => {
                 format!("upload a new one with `clusterctl route cert '{name}'`")
             }
-            // The alert about the workers covers all hosts that wait for one.
-            None if !is_served => continue,
+            // The alert about the workers covers all hosts that wait for one, but it does not resolve an open warning.
+            None if !is_served => {
+                let alerts = &state.monitoring().alerts;
+                let open = alerts.open_warning(WarningKind::CertificateUnavailable, &route.host);
+                open.map_or("", |_| "no worker serves routes").to_owned()
+            }
             _ => issuance_problem(state, route, now_ms).unwrap_or_default(),
         };
         if advice.is_empty() {

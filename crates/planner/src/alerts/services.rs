@@ -34,6 +34,8 @@ pub(super) struct Memory {
     is_untold: bool,
     /// The last task that was seen ready.
     served: Option<TaskId>,
+    /// Whether that task listened on any port.
+    has_listened: bool,
     degraded: degraded::Memory,
 }
 
@@ -123,8 +125,20 @@ impl Memory {
 
     fn down(&mut self, look: Look<'_>, service: &Service, slots: &Slots<'_>) -> Option<Finding> {
         let (state, name) = (look.state, &service.spec.name);
-        if let Some(task) = tasks(slots).find(|task| serves(state, task)) {
-            self.served = Some(task.id);
+        // An outage does not end with a task that is ready, but listens on the port of none of its routes. Published ports
+        // may be unused on purpose, so a service without routes must listen only if it did before the outage.
+        let is_down = look.open(Kind::ServiceDown, name).is_some();
+        let listens = |task: &Task| {
+            let routed = service.route_ports();
+            if routed.is_empty() {
+                return !(self.has_listened && task.open_ports().is_empty());
+            }
+            routed.iter().any(|port| task.closed_route_port(service, *port).is_none())
+        };
+        if let Some(task) =
+            tasks(slots).find(|task| serves(state, task) && (!is_down || listens(task)))
+        {
+            (self.served, self.has_listened) = (Some(task.id), !task.open_ports().is_empty());
             return None;
         }
         // One that ended well and is not to be restarted has done its work.

@@ -40,11 +40,13 @@ fn newest_gate(world: &World, web: ServiceId) -> Option<RolloutGate> {
 #[test]
 fn a_gate_requires_only_the_checks_and_ports_that_worked_before() {
     let closed = "port 443 is published, but nothing listens on it in the container";
+    let loopback = "port 443 is published, but its program listens on 127.0.0.1 only";
     for (message, requires_health, ports) in [
         (String::new(), true, vec![80, 443]),
         ("unhealthy: exit code 1".into(), false, vec![80, 443]),
         ("not healthy yet".into(), false, vec![]),
         (closed.into(), true, vec![]),
+        (format!("{loopback} (open ports: 80)"), true, vec![80]),
         (format!("unhealthy: (x); {closed} (its programs listen on 22, 80)"), false, vec![80]),
     ] {
         let (mut world, web) = world(1, UpdatePolicy::default());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use cluster_daemon::chain;
 use cluster_network::mesh::{HostPort, HostPortError, Mesh};
-use cluster_network::{Attachment, Bridge, Endpoints, Listeners};
+use cluster_network::{Attachment, Bridge, Endpoints, Listeners, Unheard};
 
 use crate::node::{Attached, Balancers, Network, NetworkError, Place};
 
@@ -26,8 +26,8 @@ impl Network for Bridged {
         self.0.detach(id).await.map_err(|error| NetworkError(chain(&error)))
     }
 
-    async fn unheard(&self, id: &str, ports: &[u16]) -> String {
-        unheard(self.0.listeners(id).await, ports)
+    async fn closed_ports(&self, id: &str, ports: &[u16]) -> io::Result<Vec<Unheard>> {
+        Ok(closed_ports(self.0.listeners(id).await?.as_ref(), ports))
     }
 
     fn namespace(&self, id: &str) -> Option<PathBuf> {
@@ -48,14 +48,9 @@ fn attached(attachment: Attachment) -> Attached {
     Attached { netns: Some(attachment.netns), ip: Some(attachment.ip), neighbourhood: None }
 }
 
-/// What is wrong with the first of these ports; empty: nothing.
-pub(super) fn unheard(listeners: io::Result<Option<Listeners>>, ports: &[u16]) -> String {
-    let found = match listeners {
-        Ok(Some(listeners)) => ports.iter().filter_map(|port| listeners.unheard(*port)).next(),
-        // It has just gone, or cannot be looked at: nothing is known against it.
-        Ok(None) | Err(_) => None,
-    };
-    found.map(|unheard| unheard.to_string()).unwrap_or_default()
+/// A container without a network namespace of its own has no `listeners`, and is not checked.
+pub(super) fn closed_ports(listeners: Option<&Listeners>, ports: &[u16]) -> Vec<Unheard> {
+    listeners.map_or_else(Vec::new, |listeners| listeners.closed(ports))
 }
 
 /// The routing mesh, in this process.

@@ -13,7 +13,7 @@ use cluster_model::understanding::Encryption;
 use cluster_network::mesh::{HostPort, HostPortError};
 use cluster_network::names::{Directory, NameTried};
 use cluster_network::router::{Exits, PrivateKey};
-use cluster_network::{Containers, Endpoints};
+use cluster_network::{Containers, Endpoints, Unheard};
 use cluster_pb::dispatcher::v1::Logins;
 use cluster_runtime::Runtime;
 use cluster_runtime::spec::HOST_NETNS;
@@ -106,9 +106,9 @@ pub trait Network: Send + Sync {
     async fn attach(&self, id: &str, place: Option<Place>) -> Result<Attached, NetworkError>;
     /// Takes it away; none is fine.
     async fn detach(&self, id: &str) -> Result<(), NetworkError>;
-    /// What is wrong with sending connections to these ports of a container; empty: nothing.
-    async fn unheard(&self, _id: &str, _ports: &[u16]) -> String {
-        String::new()
+    /// Returns those of `ports` on which a container does not listen.
+    async fn closed_ports(&self, _id: &str, _ports: &[u16]) -> std::io::Result<Vec<Unheard>> {
+        Ok(Vec::new())
     }
     /// Keeps what `live` has, removes the rest. Once, before any `attach`. `places` is what managers assigned before
     /// this process began.

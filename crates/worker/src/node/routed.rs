@@ -18,11 +18,11 @@ use cluster_daemon::{chain, lock};
 use cluster_model::understanding::Encryption;
 use cluster_network::names::{self, NameTried};
 use cluster_network::router::{self, Exits, PrivateKey, Unconnected};
-use cluster_network::{Containers, Listeners, Router, Subnet};
+use cluster_network::{Containers, Listeners, Router, Subnet, Unheard};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
 
-use super::host::{Bridged, unheard};
+use super::host::{Bridged, closed_ports};
 use super::{Attached, Names, Neighbourhood, Network, NetworkError, Place};
 use crate::networks::Networks;
 use picture::{directory, wanted};
@@ -248,10 +248,12 @@ impl Network for Routed {
         Ok(())
     }
 
-    async fn unheard(&self, id: &str, ports: &[u16]) -> String {
+    async fn closed_ports(&self, id: &str, ports: &[u16]) -> std::io::Result<Vec<Unheard>> {
         match self.0.netns(id) {
-            netns if netns.exists() => unheard(Listeners::of(&netns).await, ports),
-            _ => self.0.bridge.unheard(id, ports).await,
+            netns if netns.exists() => {
+                Ok(closed_ports(Listeners::of(&netns).await?.as_ref(), ports))
+            }
+            _ => self.0.bridge.closed_ports(id, ports).await,
         }
     }
 

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use cluster_daemon::lock;
 use cluster_image::{Image, ImageConfig, Progress, Reference};
-use cluster_network::Endpoints;
 use cluster_network::mesh::{HostPort, HostPortError};
+use cluster_network::{Endpoints, Unheard};
 use cluster_runtime::Runtime;
 use tokio::sync::watch;
 
@@ -101,11 +101,9 @@ impl Network for SimulatedNetwork {
         Ok(attached.clone())
     }
 
-    async fn unheard(&self, _id: &str, ports: &[u16]) -> String {
-        match ports.contains(&SILENT_PORT) {
-            true => format!("port {SILENT_PORT} is published, but nothing listens on it"),
-            false => String::new(),
-        }
+    async fn closed_ports(&self, _id: &str, ports: &[u16]) -> std::io::Result<Vec<Unheard>> {
+        let closed = ports.iter().filter(|port| **port == SILENT_PORT);
+        Ok(closed.map(|&port| Unheard::Nobody { port, others: Vec::new() }).collect())
     }
 
     fn mtu(&self) -> u32 {

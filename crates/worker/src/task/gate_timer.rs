@@ -21,7 +21,7 @@ impl GateTimer {
         age >= self.sampled_at + SAMPLE_PERIOD
     }
 
-    /// Records the task's total CPU time. A task that cannot be measured counts as busy.
+    /// Records the task's total CPU time. Without one, the task counts as busy.
     pub fn sample(&mut self, age: Duration, cpu_time: Option<Duration>) {
         let busy = age.saturating_sub(self.sampled_at) / BUSY_DIVISOR;
         if cpu_time.is_none_or(|total| total.saturating_sub(self.cpu_time) >= busy) {

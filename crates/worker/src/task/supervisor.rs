@@ -255,7 +255,7 @@ impl Supervisor {
                         Err(error) => tracing::warn!(%error, "names may not be found as before"),
                     }
                 }
-                self.watch_adopted(self.started_unix_ms);
+                self.watch_adopted(self.started_unix_ms).await;
             }
             Container::Absent if self.record.created => {
                 let vanished = Ending::vanished(self.record.is_of_another_boot());

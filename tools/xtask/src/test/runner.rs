@@ -59,9 +59,13 @@ impl Load {
         }
     }
 
-    /// A test that takes longer is assumed to hang.
+    /// A test that takes longer is assumed to hang. One lab waits for the default progress deadline of 10 minutes.
     fn timeout_seconds(self) -> u64 {
-        if matches!(self, Self::Light | Self::Lab) { 600 } else { 1800 }
+        match self {
+            Self::Light => 600,
+            Self::Lab => 900,
+            Self::Compute | Self::Exclusive => 1800,
+        }
     }
 }
 

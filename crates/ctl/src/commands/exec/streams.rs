@@ -114,8 +114,13 @@ async fn receive(
             }
             Some(FromTask::Ended(ended)) => return Ok(ended),
             Some(FromTask::Started(_)) if keys => _raw = Raw::begin()?,
-            Some(FromTask::Started(_) | FromTask::NameTried(_) | FromTask::Processes(_)) | None => {
-            }
+            Some(
+                FromTask::Started(_)
+                | FromTask::NameTried(_)
+                | FromTask::Processes(_)
+                | FromTask::ClosedPorts(_),
+            )
+            | None => {}
         }
     }
 }

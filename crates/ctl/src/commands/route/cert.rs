@@ -42,7 +42,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let host = &args.of.host;
     let mut request = SetRouteCertificateRequest {
         host: host.clone(),
-        immediately: args.now,
+        keep_until_replaced: args.rm && !args.now,
         ..Default::default()
     };
     if let (Some(cert), Some(key)) = (&args.cert, &args.key) {

@@ -141,11 +141,11 @@ fn a_key_never_travels_as_part_of_a_chain() {
         let (ran, _manager) = upload(cert, key);
         assert!(ran.code == 2 && ran.err.contains(said), "{}", ran.err);
     }
-    let (_, manager) = run(Script::default(), &words("route cert a.test --rm"));
+    let (_, manager) = run(Script::default(), &words("route cert a.test --rm --now"));
     let removal = SetRouteCertificateRequest { host: "a.test".into(), ..Default::default() };
     assert_eq!(manager.sent::<SetRouteCertificateRequest>(), [removal]);
-    let (_, manager) = run(Script::default(), &words("route cert a.test --rm --now"));
-    assert!(manager.sent::<SetRouteCertificateRequest>()[0].immediately);
+    let (_, manager) = run(Script::default(), &words("route cert a.test --rm"));
+    assert!(manager.sent::<SetRouteCertificateRequest>()[0].keep_until_replaced);
 }
 
 #[test]

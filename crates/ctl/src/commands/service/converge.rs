@@ -4,7 +4,7 @@
 
 mod goal;
 pub mod last_lines;
-mod moved_routes;
+mod ports;
 
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use cluster_wire::Code;
 use tonic::Streaming;
 
 pub use self::goal::Goal;
+pub use self::ports::verify_ports;
 use super::images;
 use crate::commands::route::announce::announce;
 use crate::invocation::Invocation;
@@ -73,6 +74,10 @@ pub struct Patience {
 
     #[arg(skip)]
     never_limits_jobs: bool,
+
+    /// A dependency may begin to listen only once the services that wait for it exist.
+    #[arg(skip)]
+    skips_ports: bool,
 }
 
 impl Patience {
@@ -97,7 +102,14 @@ impl Patience {
     pub fn for_dependency(&self, only_started: bool) -> Self {
         // The default timeout does not apply to a running job, because a migration may take hours.
         let job_timeout = self.wait_timeout.filter(|_| !self.never_limits_jobs);
-        Self { detach: false, settle: Duration::ZERO, only_started, job_timeout, ..self.clone() }
+        Self {
+            detach: false,
+            settle: Duration::ZERO,
+            only_started,
+            job_timeout,
+            skips_ports: true,
+            ..self.clone()
+        }
     }
 
     /// Of a program that has begun it waits for what its health check says, which may take this long.
@@ -163,13 +175,8 @@ async fn look_on(
     }
     let mut screen = Screen::new(patience.quiet);
     let printer = &mut invocation.printer;
-    let verified = async {
-        let outcome = follow(printer, &mut screen, client, goal, patience).await?;
-        Box::pin(moved_routes::verify(printer, client, goal, patience.wait_timeout())).await?;
-        Ok::<_, Error>(outcome)
-    };
     let outcome = tokio::select! {
-        outcome = verified => outcome,
+        outcome = follow(printer, &mut screen, client, goal, patience) => outcome,
         _ = tokio::signal::ctrl_c() => return Ok(End::Interrupted),
     };
     match outcome {
@@ -272,6 +279,11 @@ async fn follow(
             Ok(mut stream) => {
                 match look(printer, screen, goal, &mut tracker, &mut stream, &mut blind_since).await
                 {
+                    Ok(WatchOutcome::Converged) if !goal.ignores_ports && !patience.skips_ports => {
+                        let (service, before) = (tracker.service(), goal.ports_before.as_deref());
+                        Box::pin(verify_ports(service, before, client, printer, patience)).await?;
+                        return Ok(WatchOutcome::Converged);
+                    }
                     Ok(outcome) => return Ok(outcome),
                     Err(Break::Final(error)) => {
                         let hint = ways_on(goal, &error, client).await;

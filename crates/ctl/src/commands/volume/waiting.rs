@@ -176,7 +176,7 @@ pub async fn services(
     let mut client = invocation.client()?;
     for_each(invocation, names, async |invocation, service| {
         let service = converge::read(&mut client, service).await?;
-        let goal = Goal::changed(&service, service.version).whoever_paused();
+        let goal = Goal::changed(&service, service.version).whoever_paused().ignoring_ports();
         match goal.is_job() {
             // It runs when it is its turn, and perhaps for hours.
             true => Ok(()),

@@ -116,6 +116,9 @@ fn shown(start: &pb::ExecStart) -> String {
     if let Some(wanted) = &start.try_name {
         return format!("look up {}", wanted.name);
     }
+    if start.list_processes && !start.check_ports.is_empty() {
+        return "check the ports".to_owned();
+    }
     if start.list_processes {
         return "list the processes".to_owned();
     }

@@ -62,7 +62,8 @@ pub async fn set_route_certificate(
     let state = context.read(false).await?.state;
     let mut response = pb::SetRouteCertificateResponse::default();
     if request.chain.is_empty() && request.key.is_empty() {
-        response.warnings.extend(remove_upload(context, &state, &host, request.immediately).await?);
+        let immediately = !request.keep_until_replaced;
+        response.warnings.extend(remove_upload(context, &state, &host, immediately).await?);
     } else {
         let read = read_upload(&host, &request, context.clock.date_ms() / 1000)?;
         response.warnings = read.warnings.iter().map(ToString::to_string).collect();

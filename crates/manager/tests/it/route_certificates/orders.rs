@@ -132,7 +132,11 @@ async fn removed_upload_serves_until_an_order_succeeds() {
     let Some((site, _pebble)) = start(1, Options::default()).await else { return };
     let now = cluster_identity::now_unix();
     let own = RouteCa::create("company", now).unwrap().issue(APP, now).unwrap();
-    let removal = pb::SetRouteCertificateRequest { host: APP.into(), ..Default::default() };
+    let removal = pb::SetRouteCertificateRequest {
+        host: APP.into(),
+        keep_until_replaced: true,
+        ..Default::default()
+    };
     let (chain, key) = (own.chain_pem.clone(), own.key_pem.expose().to_owned());
     let upload = pb::SetRouteCertificateRequest { chain, key, ..removal.clone() };
     site.control().set_route_certificate(upload).await.unwrap();
@@ -157,9 +161,10 @@ async fn withdrawn_upload_leaves_workers_without_a_successor() {
     site.publish("web", &[APP]).await;
     let now = cluster_identity::now_unix();
     let own = RouteCa::create("company", now).unwrap().issue(APP, now).unwrap();
-    let set = async |chain: &str, key: &str, immediately| {
+    let set = async |chain: &str, key: &str, immediately: bool| {
         let (host, chain, key) = (APP.into(), chain.into(), key.into());
-        let request = pb::SetRouteCertificateRequest { host, chain, key, immediately };
+        let request =
+            pb::SetRouteCertificateRequest { host, chain, key, keep_until_replaced: !immediately };
         site.control().set_route_certificate(request).await.unwrap().into_inner().warnings.concat()
     };
     for is_removed_first in [false, true] {

@@ -2,12 +2,14 @@
 //!
 //! The gate intercepts the moment at which the task would become ready. It never shortens the time that the probes allow.
 
+use std::io;
 use std::time::Duration;
 
 use cluster_model::Observed;
 use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::task::UNHEALTHY;
 use cluster_model::task::condition::{FAILED_GATE, NOT_READY};
+use cluster_network::Unheard;
 use tokio::time::Instant;
 
 use super::Supervisor;
@@ -54,8 +56,10 @@ impl Supervisor {
         let Some(mut pending) = self.gate.take() else { return };
         let age = pending.started.elapsed();
         if pending.timer.needs_sample(age) {
+            let closed = self.closed_port(&pending.gate).await;
+            let is_starting = matches!(closed, Ok(Some(port)) if !port.listens_elsewhere());
             let cpu_time = self.stats().await.map(|it| Duration::from_nanos(it.cpu_usage_nanos));
-            pending.timer.sample(age, cpu_time);
+            pending.timer.sample(age, cpu_time.filter(|_| !is_starting));
         }
         pending.next_check = Instant::now() + (age / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         let Some(result) = &pending.probe_result else {
@@ -64,8 +68,11 @@ impl Supervisor {
         };
         let unhealthy = result.as_ref().err().map(|why| format!("{UNHEALTHY}: {why}"));
         let required = unhealthy.clone().filter(|_| pending.gate.requires_health);
-        let causes: Vec<String> =
-            required.into_iter().chain(self.closed_port(&pending.gate).await).collect();
+        let closed = match self.closed_port(&pending.gate).await {
+            Ok(closed) => closed.map(|port| port.to_string()),
+            Err(error) => Some(format!("failed to list the container's sockets: {error}")),
+        };
+        let causes: Vec<String> = required.into_iter().chain(closed).collect();
         if causes.is_empty() {
             return self.become_ready(unhealthy).await;
         }
@@ -85,17 +92,22 @@ impl Supervisor {
         }
     }
 
-    /// Describes a required port on which nothing listens. Ports that the service has dropped meanwhile are not required.
-    async fn closed_port(&self, gate: &RolloutGate) -> Option<String> {
+    /// Returns a required port on which nothing listens. Ports that the service has dropped meanwhile are not required.
+    async fn closed_port(&self, gate: &RolloutGate) -> io::Result<Option<Unheard>> {
         let current = self.published();
         let required = |ports: &[u16]| -> Vec<u16> {
             let resolved = ports.iter().map(|port| self.resolve_port(*port));
             resolved.filter(|port| current.contains(port)).collect()
         };
-        if let Some(closed) = self.first_closed(&required(&gate.routed_ports)).await {
-            return Some(closed);
+        let mut closed = self.closed_ports(&required(&gate.routed_ports)).await?;
+        if closed.is_empty() {
+            let published = required(&gate.published_ports);
+            closed = self.closed_ports(&published).await?;
+            if closed.len() < published.len() {
+                return Ok(None);
+            }
         }
-        self.all_closed(&required(&gate.published_ports)).await
+        Ok(closed.into_iter().next())
     }
 
     /// Starts the monitor time when the task becomes ready for the first time.

@@ -1,13 +1,15 @@
 //! A task without probes takes connections once somebody in it listens: programs need a moment, or a minute,
 //! and a client that connects before is refused.
 
+use std::io;
 use std::time::Duration;
 
+use cluster_network::Unheard;
 use cluster_wire::dispatch::NOTHING_LISTENS;
 use tokio::time::Instant;
 
 use super::Supervisor;
-use crate::task::container::EXPOSED_LABEL;
+use crate::task::ports;
 
 /// Most programs listen within the first of these checks, and that short wait is not reported.
 const FIRST_LOOKS: [Duration; 4] = [
@@ -19,7 +21,6 @@ const FIRST_LOOKS: [Duration; 4] = [
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
 /// Images may name ports that their programs do not use, as when they run something else.
 const PATIENCE: Duration = Duration::from_secs(10);
-const HTTP_PORT: u16 = 80;
 
 /// When to look again, and when to stop waiting.
 #[derive(Clone, Copy, Debug)]
@@ -59,27 +60,17 @@ impl Supervisor {
 
     /// On one of the ports, or there is none that anybody would connect to.
     async fn is_heard(&self) -> bool {
-        self.all_closed(&self.awaited_ports()).await.is_none()
+        let ports = self.awaited_ports();
+        ports.is_empty() || self.closed_ports(&ports).await.is_ok_and(|it| it.len() < ports.len())
     }
 
-    /// Describes the first of these ports if the task listens on none of them.
-    pub(super) async fn all_closed(&self, ports: &[u16]) -> Option<String> {
-        let mut first = None;
-        for port in ports {
-            let closed = self.first_closed(&[*port]).await?;
-            first.get_or_insert(closed);
-        }
-        first
-    }
-
-    /// Describes the first of these ports on which the task does not listen.
-    pub(super) async fn first_closed(&self, ports: &[u16]) -> Option<String> {
+    /// Returns those of `ports` on which the task does not listen.
+    pub(super) async fn closed_ports(&self, ports: &[u16]) -> io::Result<Vec<Unheard>> {
         // To list sockets the kernel walks a table for the whole machine, which takes milliseconds.
         if ports.is_empty() {
-            return None;
+            return Ok(Vec::new());
         }
-        let closed = self.node.parts.network.unheard(self.id.as_str(), ports).await;
-        Some(closed).filter(|closed| !closed.is_empty())
+        self.node.parts.network.closed_ports(self.id.as_str(), ports).await
     }
 
     /// Replaces 0 by the default port.
@@ -94,20 +85,11 @@ impl Supervisor {
             return Vec::new();
         }
         let published = self.published();
-        if published.is_empty() { self.exposed_ports() } else { published }
+        if published.is_empty() { ports::exposed_ports(&self.labels) } else { published }
     }
 
     /// Where a route without a port leads.
     pub(super) fn default_port(&self) -> u16 {
-        match self.exposed_ports()[..] {
-            [only] => only,
-            _ => HTTP_PORT,
-        }
-    }
-
-    /// The image's, for TCP. They are a label of the container, so a worker that has restarted knows them, too.
-    fn exposed_ports(&self) -> Vec<u16> {
-        let exposed = self.labels.get(EXPOSED_LABEL).map_or("", String::as_str);
-        exposed.split(',').filter_map(|port| port.parse().ok()).collect()
+        ports::default_port(&self.labels)
     }
 }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::Supervisor;
 use crate::task::container::UNKNOWN_SIGNAL_LABEL;
+use crate::task::ports::describe_closed;
 
 /// Most programs listen by then.
 const FIRST_LOOK: Duration = Duration::from_secs(5);
@@ -83,7 +84,11 @@ impl Supervisor {
     pub(super) async fn update_remark(&mut self) {
         let Some(mut remarks) = self.remarks.take() else { return };
         remarks.ports = self.published();
-        let closed = self.first_closed(&remarks.ports).await;
+        let targets = self.assignment.as_ref().map_or(&[][..], |it| &it.target_ports);
+        let closed = match self.closed_ports(&remarks.ports).await {
+            Ok(closed) => describe_closed(&closed, targets, self.default_port()),
+            Err(error) => Some(format!("failed to list the container's sockets: {error}")),
+        };
         let stats = self.stats().await;
         let signal = self.labels.get(UNKNOWN_SIGNAL_LABEL).map(|signal| {
             format!(

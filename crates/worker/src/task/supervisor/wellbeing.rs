@@ -26,8 +26,12 @@ impl Supervisor {
     }
 
     /// The container was here before this process: it is reported as what it was.
-    pub(super) fn watch_adopted(&mut self, started_unix_ms: Option<u64>) {
+    pub(super) async fn watch_adopted(&mut self, started_unix_ms: Option<u64>) {
         self.expect_remarks();
+        if !self.published().is_empty() {
+            // Otherwise the first report would claim that all ports are open, and could end an alert.
+            self.update_remark().await;
+        }
         let plan = self.plan();
         let is_gated = self.begin_gate(!plan.is_empty());
         if plan.is_empty() {

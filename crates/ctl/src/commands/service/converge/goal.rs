@@ -7,6 +7,7 @@ use cluster_compose::stack::LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
 
+use super::ports::published_ports;
 use crate::output::Printer;
 use crate::progress::Before;
 
@@ -29,7 +30,9 @@ pub struct Goal {
     pub(super) may_end: bool,
     /// The wait ends with their URLs.
     pub(super) has_routes: bool,
-    pub(super) routes_before: Vec<pb::Route>,
+    /// The published ports before the change, unless the service is new.
+    pub(super) ports_before: Option<Vec<pb::PortSpec>>,
+    pub(super) ignores_ports: bool,
     /// What the managers found worth saying, until it is said.
     warnings: Cell<Vec<String>>,
 }
@@ -54,7 +57,8 @@ impl Goal {
             is_of_stack: spec.labels.contains_key(LABEL),
             may_end: false,
             has_routes: false,
-            routes_before: Vec::new(),
+            ports_before: None,
+            ignores_ports: false,
             warnings: Cell::default(),
         }
     }
@@ -66,6 +70,16 @@ impl Goal {
 
     pub fn with_routes(self, routing: &pb::Routing) -> Self {
         Self { has_routes: !routing.routes.is_empty(), ..self }
+    }
+
+    /// Records the published ports of the service, or of its predecessor, before the change.
+    pub fn replacing(self, old: &pb::Service) -> Self {
+        Self { ports_before: Some(published_ports(old)), ..self }
+    }
+
+    /// For commands whose success does not depend on the service's ports.
+    pub fn ignoring_ports(self) -> Self {
+        Self { ignores_ports: true, ..self }
     }
 
     /// Nobody waits for it, or the wait is over.
@@ -85,8 +99,7 @@ impl Goal {
             rollout: service.rollout.clone(),
             ..Before::default()
         };
-        let routes_before = service.routing.clone().unwrap_or_default().routes;
-        Self { before, routes_before, ..Self::created(service.id.clone(), &spec, version) }
+        Self { before, ..Self::created(service.id.clone(), &spec, version).replacing(service) }
     }
 
     /// The managers are about to update `service`, or have begun to.
@@ -96,6 +109,7 @@ impl Goal {
             &service.spec.clone().unwrap_or_default(),
             service.version,
         )
+        .ignoring_ports()
     }
 
     /// Takes a task that ended well for one that did what it is for.

@@ -166,18 +166,39 @@ impl Deploy<'_> {
                 );
             }
         }
+        self.finish_routes(invocation).await
+    }
+
+    async fn finish_routes(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
+        let stack = self.stack;
         let is_routed = |member: &&StackService| {
             !member.routing.routes.is_empty() && !self.held.contains(&member.key)
         };
         let routed: Vec<&str> =
             stack.services.iter().filter(is_routed).map(|it| it.spec.name.as_str()).collect();
         let (printer, patience) = (&mut invocation.printer, &self.args.patience);
+        let verified = async {
+            // Repeating a deploy that failed for the closed port of a route changes nothing, and must fail too.
+            let is_unchanged = |it: &&StackService| {
+                !self.changed.contains_key(&it.key) && !self.held.contains(&it.key)
+            };
+            let unchanged = stack.services.iter().filter(is_unchanged);
+            for member in unchanged.filter(|it| is_routed(it) || !it.spec.ports.is_empty()) {
+                let service = converge::read(&mut self.client, &member.spec.name).await?;
+                converge::verify_ports(&service, None, &mut self.client, printer, patience).await?;
+            }
+            announce(&routed, &mut self.client, printer, patience).await;
+            Ok(None)
+        };
         let signal = tokio::select! {
             biased;
-            () = announce(&routed, &mut self.client, printer, patience) => None,
-            signal = self.signals.next() => Some(signal),
+            verified = Box::pin(verified) => verified,
+            signal = self.signals.next() => Ok(Some(signal)),
         };
-        self.end(signal, invocation)
+        match signal {
+            Ok(signal) => self.end(signal, invocation),
+            Err(error) => Err(self.beside_first(error, invocation)),
+        }
     }
 
     /// All services are changed. With Ctrl-C a person says that this is enough; a script learns from the exit code that

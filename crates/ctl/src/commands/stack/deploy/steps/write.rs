@@ -39,6 +39,8 @@ pub(super) struct Written {
     spec: pb::ServiceSpec,
     /// The service that is updated; none if it is created.
     before: Option<pb::Service>,
+    /// The service whose place a created one takes.
+    replaced: Option<Box<pb::Service>>,
     warnings: Vec<String>,
 }
 
@@ -153,7 +155,14 @@ impl Deploy<'_> {
                 };
                 let control::UpdateServiceResponse { version, warnings } =
                     self.client.update_service(request).await.map_err(explain)?;
-                Written { id: service.id.clone(), version, spec, before: Some(service), warnings }
+                Written {
+                    id: service.id.clone(),
+                    version,
+                    spec,
+                    before: Some(service),
+                    replaced: None,
+                    warnings,
+                }
             }
             old => {
                 let wanted = Some(spec.clone());
@@ -170,7 +179,7 @@ impl Deploy<'_> {
                 };
                 let control::CreateServiceResponse { id, version, warnings, .. } =
                     created.map_err(explain)?;
-                Written { id, version, spec, before: None, warnings }
+                Written { id, version, spec, before: None, replaced: old.map(Box::new), warnings }
             }
         };
         if !is_queued {
@@ -193,12 +202,13 @@ impl Deploy<'_> {
         written: Written,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let Written { id, version, spec, before, warnings } = written;
+        let Written { id, version, spec, before, replaced, warnings } = written;
         let name = &member.spec.name;
         let Some(before) = before else {
             self.left.note(name, &id, 1);
             invocation.printer.say(&format!("service {name} is created"));
             let goal = Goal::created(id, &spec, version);
+            let goal = if let Some(old) = &replaced { goal.replacing(old) } else { goal };
             self.await_later(member, goal.with_warnings(warnings), version);
             return Ok(());
         };

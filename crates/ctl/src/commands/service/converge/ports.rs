@@ -1,0 +1,193 @@
+//! Verifies that a converged service listens where its routes and published ports lead.
+//!
+//! Routes and published ports change without a rollout, and a first task has no predecessor, so rollout gates do not cover
+//! these cases. The workers are asked directly, because a task's status may predate the change.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use cluster_client::{Client, Error};
+use cluster_input::quote::one_line;
+use cluster_pb::control::v1::closed_ports::Port as ClosedPort;
+use cluster_pb::control::v1::exec_response::Item;
+use cluster_pb::control::v1::{ExecStart, ListTasksRequest};
+use cluster_pb::types::v1 as pb;
+use cluster_pb::types::v1::update_policy::FailureAction;
+use cluster_wire::Code;
+
+use super::Patience;
+use crate::output::Printer;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a port may stay closed by default. It equals the default progress deadline, which limits rollout gates.
+const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// The same for a program that listens elsewhere, and has therefore probably finished starting.
+const WRONG_PORT_TIMEOUT: Duration = Duration::from_secs(90);
+/// The number of tasks that are checked. Replicas are alike, except that standby replicas may not listen.
+const SAMPLE_SIZE: usize = 16;
+
+/// Waits until some task listens on each [required port](required_ports), and warns of other closed ports.
+///
+/// `ports_before` are the published ports before the change. It is `None` if the service is new, or was not changed.
+pub async fn verify_ports(
+    service: &pb::Service,
+    ports_before: Option<&[pb::PortSpec]>,
+    client: &mut Client,
+    printer: &mut Printer,
+    patience: &Patience,
+) -> Result<(), Error> {
+    let required = required_ports(service, ports_before.unwrap_or_default());
+    let published = published_ports(service).into_iter().map(|port| port.target);
+    let ports: BTreeSet<u32> = published.chain(required.iter().copied()).collect();
+    // Managers before 0.4.0 cannot check ports, and the command then ends as it did with their release.
+    if ports.is_empty() || service.desired == 0 || service.completed > 0 || !client.lists_warnings()
+    {
+        return Ok(());
+    }
+    let spec = service.spec.clone().unwrap_or_default();
+    let name = &spec.name;
+    let is_enforced = !required.is_empty()
+        && spec.update.is_none_or(|it| it.failure_action() != FailureAction::Continue);
+    // A script may create a service first, and then the database that it waits for.
+    let must_listen = ports_before.is_some() || service.revision > 1;
+    let is_fatal = |it: &&ClosedPort| {
+        is_enforced && required.contains(&it.port) && (it.listens_elsewhere || must_listen)
+    };
+    let (started, mut announced) = (Instant::now(), None);
+    loop {
+        let (error, default_timeout) = match closed_ports(&service.id, &ports, client).await {
+            Ok(closed) => {
+                let Some(port) = closed.iter().find(is_fatal) else {
+                    let routed = closed.iter().find(|it| required.contains(&it.port));
+                    if let Some(port) = routed.or(closed.first()) {
+                        printer
+                            .say(&format!("warning: service {name}: {}", one_line(&port.message)));
+                    }
+                    return Ok(());
+                };
+                let message =
+                    format!("service {name} is not reachable: {}", one_line(&port.message));
+                let hint = "the service keeps its new settings; correct the port or the program, or allow a slow start \
+                            with --wait-timeout";
+                let timeout =
+                    if port.listens_elsewhere { WRONG_PORT_TIMEOUT } else { START_TIMEOUT };
+                (Error::refused(message).hint(hint), timeout)
+            }
+            Err(_) if !is_enforced => return Ok(()),
+            Err(error) if error.code == Some(Code::NotFound) => return Err(error),
+            Err(error) => {
+                let message = format!("failed to check the ports of service {name}: {error}");
+                let hint = format!(
+                    "the service keeps its new settings; see `clusterctl service ps {name}`"
+                );
+                (Error::timed_out(message).hint(hint), patience.wait_timeout())
+            }
+        };
+        let timeout = patience.wait_timeout.unwrap_or(default_timeout);
+        if started.elapsed() >= timeout {
+            return Err(error);
+        }
+        if !patience.is_quiet() && announced.replace(timeout) != Some(timeout) {
+            printer.say(&format!("{error}; waiting up to {} s", timeout.as_secs()));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The ports that a service publishes on all nodes or on the nodes of its tasks.
+pub(super) fn published_ports(service: &pb::Service) -> Vec<pb::PortSpec> {
+    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    let ports = [&service.ports[..], task.map_or(&[], |task| &task.host_ports)].concat();
+    ports.into_iter().filter(|port| port.protocol() != pb::port_spec::Protocol::Udp).collect()
+}
+
+/// The container ports of routes, and those that take the place of a published port's former target. Other published ports
+/// may be unused on purpose, such as that of a debugger.
+fn required_ports(service: &pb::Service, before: &[pb::PortSpec]) -> BTreeSet<u32> {
+    let routes = service.routing.iter().flat_map(|routing| &routing.routes);
+    let routed = routes.filter(|route| route.redirect.is_empty()).map(|route| route.port);
+    let now = published_ports(service);
+    let is_only_port = before.len() == 1 && now.len() == 1;
+    let moved = now.iter().filter(|new| {
+        let mut replaced =
+            before.iter().filter(|old| is_only_port || old.published == new.published);
+        replaced.clone().next().is_some() && replaced.all(|old| old.target != new.target)
+    });
+    routed.chain(moved.map(|port| port.target)).collect()
+}
+
+/// Returns the ports on which none of the responding tasks listens. Fails if no task responds.
+async fn closed_ports(
+    service: &str,
+    ports: &BTreeSet<u32>,
+    client: &mut Client,
+) -> Result<Vec<ClosedPort>, Error> {
+    let request = ListTasksRequest { service: service.to_owned(), ..Default::default() };
+    let tasks = client.list_tasks(request).await?.tasks;
+    let ready = tasks.iter().filter(|task| task.ready && task.desired_state == "running");
+    let mut remaining: Vec<u32> = ports.iter().copied().collect();
+    let mut result = Err(Error::refused("no task is ready"));
+    for task in ready.take(SAMPLE_SIZE) {
+        let response =
+            tokio::time::timeout(RESPONSE_TIMEOUT, check(task, &remaining, client)).await;
+        match response.unwrap_or_else(|_| Err(Error::timed_out("the worker did not respond"))) {
+            Ok(closed) if closed.is_empty() => return Ok(closed),
+            Ok(closed) => {
+                remaining = closed.iter().map(|it| it.port).collect();
+                result = Ok(closed);
+            }
+            // The code is dropped, because a missing task does not mean that the service is missing.
+            Err(error) => result = result.or(Err(Error::refused(error.message))),
+        }
+    }
+    result
+}
+
+/// Workers before 0.4.0 cannot check ports, so all ports of their tasks count as open.
+async fn check(
+    task: &pb::Task,
+    ports: &[u32],
+    client: &mut Client,
+) -> Result<Vec<ClosedPort>, Error> {
+    let (target, check_ports) = (task.id.clone(), ports.to_vec());
+    let start = ExecStart { target, list_processes: true, check_ports, ..Default::default() };
+    let (_requests, mut responses) = match client.exec(start).await {
+        Err(error) if error.code == Some(Code::OlderWorker) => return Ok(Vec::new()),
+        streams => streams?,
+    };
+    let mut closed = None;
+    while let Some(response) = responses.message().await.map_err(|it| Error::from_status(&it))? {
+        match response.item {
+            Some(Item::ClosedPorts(found)) => closed = Some(found.ports),
+            Some(Item::Processes(_)) => closed = Some(Vec::new()),
+            Some(Item::Ended(ended)) => return closed.ok_or_else(|| Error::refused(ended.reason)),
+            _ => {}
+        }
+    }
+    Err(Error::unreachable("the connection closed before the worker responded"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_published_port_with_a_changed_target_is_required() {
+        let specs = |ports: &[(u32, u32)]| -> Vec<pb::PortSpec> {
+            let spec =
+                |&(published, target)| pb::PortSpec { published, target, ..Default::default() };
+            ports.iter().map(spec).collect()
+        };
+        let required = |before, now| {
+            let service = pb::Service { ports: specs(now), ..Default::default() };
+            Vec::from_iter(required_ports(&service, &specs(before)))
+        };
+        assert_eq!(required(&[(8080, 80)], &[(8080, 81)]), [81]);
+        assert_eq!(required(&[(8080, 80)], &[(8081, 81)]), [81]);
+        assert_eq!(required(&[(8080, 80), (9229, 9229)], &[(8080, 81), (9229, 9229)]), [81]);
+        assert!(required(&[(8080, 80)], &[(8080, 80), (9229, 9229)]).is_empty());
+        assert!(required(&[(8080, 80)], &[(8081, 80)]).is_empty());
+        assert!(required(&[], &[(9229, 9229)]).is_empty());
+    }
+}

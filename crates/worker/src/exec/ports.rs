@@ -1,0 +1,50 @@
+//! Checks whether a task listens on given ports, for commands that wait for a service.
+
+use std::collections::HashMap;
+
+use cluster_model::TaskId;
+use cluster_network::Unheard;
+use cluster_pb::control::v1::closed_ports::Port;
+use cluster_pb::control::v1::exec_response::Item;
+use cluster_pb::control::v1::{ClosedPorts, ExecEnded};
+
+use super::program::refused;
+use super::{Left, User};
+use crate::node::{Node, container_id};
+use crate::task::ports::default_port;
+
+/// Fails if the client has disconnected.
+pub async fn run(
+    node: &Node,
+    task: TaskId,
+    requested: &[u32],
+    user: &User,
+) -> Result<ExecEnded, String> {
+    let failed = |reason: &str| Ok(ExecEnded { exit_code: None, reason: reason.to_owned() });
+    let id = container_id(task);
+    let default_port = match node.parts.runtime.inspect(&id).await {
+        Ok(Some(container)) => default_port(&container.labels),
+        Ok(None) => return failed("the container no longer exists"),
+        Err(error) => return Ok(refused(&error)),
+    };
+    let resolve = |&port: &u32| if port == 0 { Ok(default_port) } else { u16::try_from(port) };
+    let Ok(resolved) = requested.iter().map(resolve).collect::<Result<Vec<_>, _>>() else {
+        return failed("field `check_ports`: a port must be at most 65535");
+    };
+    let closed: HashMap<u16, Unheard> =
+        match node.parts.network.closed_ports(id.as_str(), &resolved).await {
+            Ok(closed) => closed.into_iter().map(|it| (it.port(), it)).collect(),
+            Err(error) => return failed(&format!("failed to list the sockets: {error}")),
+        };
+    let ports = requested.iter().zip(resolved).filter_map(|(&port, resolved)| {
+        let cause = closed.get(&resolved)?;
+        Some(Port {
+            port,
+            listens_elsewhere: cause.listens_elsewhere(),
+            message: cause.to_string(),
+        })
+    });
+    let response = Item::ClosedPorts(ClosedPorts { ports: ports.collect() });
+    user.send(response).await.map_err(|_: Left| "the client has disconnected".to_owned())?;
+    Ok(ExecEnded { exit_code: Some(0), reason: String::new() })
+}
