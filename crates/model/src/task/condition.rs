@@ -21,7 +21,11 @@ pub const OOM_KILLED: &str = "out of memory: the kernel killed ";
 pub const CLOSED_PORTS: &str = "; closed ports: ";
 /// Follows the port of routes that name none, in that list.
 pub const DEFAULT_PORT: &str = " (default)";
+/// Part of the description of a port that is open at a loopback address only.
+pub const LOOPBACK_ONLY: &str = "127.0.0.1 only";
 
+/// Workers list at most this many open ports.
+const OPEN_PORTS_MAX: usize = 8;
 const AFTER_CLOSED_PORT: &str = " is published, but ";
 /// The second form follows a port that listens on a loopback address only.
 const BEFORE_OPEN_PORTS: [&str; 2] = ["(its programs listen on ", "(open ports: "];
@@ -86,7 +90,13 @@ impl Task {
         let of_host = service.spec.task.host_ports.iter().map(|it| (it.protocol, it.target));
         let is_named = published.chain(of_host).any(|it| it == (Protocol::Tcp, closed))
             || service.routes().iter().any(|it| it.port == closed);
-        (route_port == closed || (route_port == 0 && !is_named)).then_some(closed)
+        if route_port == closed || (route_port == 0 && !is_named) {
+            return Some(closed);
+        }
+        // Workers before 0.4.0 name only the first closed port, but a complete list of open ports reveals the others.
+        let OpenPorts::Only(open) = self.open_ports() else { return None };
+        let is_complete = open.len() < OPEN_PORTS_MAX && !self.message().contains(LOOPBACK_ONLY);
+        (is_complete && route_port != 0 && !open.contains(&route_port)).then_some(route_port)
     }
 
     /// Whether the worker stopped the task because it did not listen on a port that its gate requires.

@@ -3,11 +3,11 @@
 //! Workers say so in a remark on the task, in the words that they use for published ports.
 
 use cluster_model::ingress::Route;
+use cluster_model::task::condition::LOOPBACK_ONLY;
 use cluster_model::{Service, State};
 
 const AFTER_PORT: &str = " is published, but ";
 const BEFORE_OTHERS: &str = "(its programs listen on ";
-const LOOPBACK: &str = "127.0.0.1 only";
 /// Replicas are alike, and a list has many routes.
 const TASKS_MAX: usize = 16;
 
@@ -18,9 +18,11 @@ pub fn problem(state: &State, route: &Route, service: &Service) -> Option<String
     let (port, task) = closed.next()??;
     let (described, why) = read(task.status.details.message.as_deref()?)?;
     // A worker explains only the first closed port.
-    closed.all(|port| port.is_some()).then(|| match described == port {
-        true => advice(port, why),
-        false => format!("nothing listens on port {port} at the container's address"),
+    closed.all(|port| port.is_some()).then(|| {
+        match described == port || !why.contains(LOOPBACK_ONLY) {
+            true => advice(port, why),
+            false => format!("nothing listens on port {port} at the container's address"),
+        }
     })
 }
 
@@ -31,7 +33,7 @@ fn read(message: &str) -> Option<(u16, &str)> {
 }
 
 fn advice(port: u16, why: &str) -> String {
-    if why.contains(LOOPBACK) {
+    if why.contains(LOOPBACK_ONLY) {
         return format!("port {port} listens on 127.0.0.1 only: let the program listen on 0.0.0.0");
     }
     match why.split_once(BEFORE_OTHERS).and_then(|(_, rest)| rest.split_once(')')) {
