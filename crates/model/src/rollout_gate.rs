@@ -61,9 +61,15 @@ impl RolloutGate {
         let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
         // A running task that listens is preferred, because another one may still be starting after a failed update.
         let listens = |old: &Task| old.is_up() && old.open_ports() == OpenPorts::All;
+        // A task that listens nowhere may be restarting, so an earlier one with evidence of open ports is preferred.
+        let has_open_ports = |old: &Task| match old.open_ports() {
+            OpenPorts::All => old.is_up() || old.failed_while_ready(),
+            only => !only.is_empty(),
+        };
         let is_reported = |old: &Task| old.status.state != Observed::Lost;
-        let latest =
-            checked.max_by_key(|old| (listens(old), old.is_up(), is_reported(old), old.version));
+        let latest = checked.max_by_key(|old| {
+            (listens(old), has_open_ports(old), old.is_up(), is_reported(old), old.version)
+        });
         let mut current = old.iter().filter(|old| old.is_up()).chain(latest);
         let open = latest.map_or(OpenPorts::Only(Vec::new()), |old| old.open_ports());
         let was_open = |port: &u16| open.contains(*port);
@@ -97,12 +103,15 @@ impl RolloutGate {
     }
 }
 
+/// Whether a gate can be derived from an old task.
+///
 /// Under `stop-first` the old task may be stopped already. Only newer workers repeat its conditions in the last report.
 /// A lost task has no conditions, and is assumed to have worked, so that the loss of a node does not lift the gate.
-fn is_comparable(state: &State, task: &Task) -> bool {
+pub fn is_comparable(state: &State, task: &Task) -> bool {
     let node = task.node.and_then(|node| state.node(node));
     let keeps_them = node.is_some_and(|it| it.description.understands() >= KNOWS_ROLLOUT_GATES);
     let observed = task.status.state;
     matches!(observed, Observed::Running | Observed::Lost)
         || (observed == Observed::Shutdown && keeps_them)
+        || task.failed_while_ready()
 }

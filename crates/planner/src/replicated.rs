@@ -48,8 +48,8 @@ fn grow(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut 
     }
 }
 
-/// Lets go first of what does not run, then of the node that has most of this service, then of
-/// the highest slot.
+/// Removes first the slots that do not run, then those that are not ready, then those on the node with the most tasks of
+/// this service, and then the highest.
 fn shrink(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps) {
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut order: Vec<(u8, u32, u32, usize)> = Vec::with_capacity(occupied.len());
@@ -60,10 +60,11 @@ fn shrink(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mu
             None => 0,
             Some(task) if task.node.is_none() => 1,
             Some(task) if !view.is_live(task) => 2,
-            Some(_) => 3,
+            Some(_) if !slot.tasks().any(|task| view.serves(task)) => 3,
+            Some(_) => 4,
         };
         // The n-th copy on its node: taking the largest first levels the nodes.
-        let nth = match holder.and_then(|task| task.node).filter(|_| standing == 3) {
+        let nth = match holder.and_then(|task| task.node).filter(|_| standing == 4) {
             Some(node) => {
                 let copies = copies.entry(node).or_default();
                 *copies += 1;

@@ -19,6 +19,7 @@ mod pairs;
 mod room;
 mod survey;
 
+use cluster_model::rollout_gate::is_comparable;
 use cluster_model::service::RolloutState;
 use cluster_model::spec::Order;
 use cluster_model::{Rollout, Task};
@@ -84,7 +85,8 @@ fn unfinished<'a>(view: &StageView<'a>) -> Option<&'a Rollout> {
 pub(crate) fn gate_baseline<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     let from = unfinished(view)?.from;
     let ran = |task: &&Task| task.revision == from && (task.was_healthy() || task.is_unhealthy());
-    slot.tasks().filter(ran).max_by_key(|task| task.version)
+    let comparable = slot.tasks().filter(ran).filter(|task| is_comparable(view.state, task));
+    comparable.max_by_key(|task| (!task.open_ports().is_empty(), task.version))
 }
 
 /// Slots may move.

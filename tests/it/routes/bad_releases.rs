@@ -155,6 +155,57 @@ fn commands_fail_while_a_route_or_a_moved_port_leads_to_a_closed_port() {
     create(&cluster, "late", &["--route", "late.test,tls=off", "--env", "START_DELAY_MS=600000"]);
 }
 
+#[test]
+fn gate_survives_a_crash_of_the_old_task_and_a_reboot() {
+    let cluster = Cluster::up("gate-restarts", 1, 1);
+    let flags =
+        ["--publish=8101:80", "--env=START_DELAY_MS=12000", "--update-progress-deadline=45s"];
+    create(&cluster, "web", &[&flags[..], &["--route=app.test,tls=off"]].concat());
+    let (visitor, url) = (Visitor::of(&cluster), "http://app.test/version");
+    let await_task = |revision: u32, message: &str| {
+        until("a task has the expected message", 3 * SOON, || {
+            let tasks = cluster.json(&["service", "ps", "web"]);
+            let is_expected = |task: &serde_json::Value| {
+                let actual = task["message"].as_str().unwrap_or_default();
+                let matches = if message.is_empty() {
+                    task["ready"] == true && actual.is_empty()
+                } else {
+                    actual.contains(message)
+                };
+                task["revision"] == revision && matches
+            };
+            if tasks.as_array().expect("a list").iter().any(is_expected) {
+                Ok(())
+            } else {
+                Err(tasks.to_string())
+            }
+        });
+    };
+    await_task(1, "");
+    visitor.curl(&["http://app.test/exit?code=1"]).output().expect("curl runs");
+    await_task(1, "nothing listens");
+    cluster.good(&[
+        "service",
+        "update",
+        "--detach",
+        "--env-add=PORT=81",
+        "--env-rm=START_DELAY_MS",
+        "web",
+    ]);
+    await_task(2, "not ready: port 80");
+
+    cluster.lab().kill("worker-1").expect("power off");
+    until("the worker is down", SOON, || {
+        let nodes = cluster.good(&["node", "ls"]);
+        if nodes.contains("down") { Ok(()) } else { Err(nodes) }
+    });
+    cluster.lab().start("worker-1").expect("power on");
+    until("the old release serves again", 6 * SOON, || {
+        let response = Ran::from(visitor.curl(&["--fail", url]).output().expect("curl runs"));
+        if response.code == 0 { Ok(()) } else { Err(response.stderr) }
+    });
+}
+
 impl Release {
     fn check(&self, cluster: &Cluster) {
         let Self { stack, app, migrate, top_level, .. } = self;

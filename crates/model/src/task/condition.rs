@@ -15,6 +15,8 @@ pub const NOT_READY: &str = "not ready";
 pub const NOTHING_LISTENS: &str = "nothing listens on port ";
 /// The message of a task of a rollout that ended before it had been ready for the monitor time.
 pub const FAILED_GATE: &str = "ended before it had been ready for the update's monitor time";
+/// Begins the last message of a task that was ready and healthy until it crashed. Its remarks follow.
+pub const WAS_READY: &str = "was ready before it failed";
 /// Precedes the number of processes that were killed while the task kept running. The number 1 is written as a word.
 pub const OOM_KILLED: &str = "out of memory: the kernel killed ";
 /// Precedes the list of all closed ports, if there are several.
@@ -60,6 +62,11 @@ impl Task {
     pub fn was_healthy(&self) -> bool {
         let failing = [UNHEALTHY, NOT_HEALTHY_YET, NOT_READY, NOTHING_LISTENS];
         self.status.started_at_ms > 0 && !failing.iter().any(|it| self.message().starts_with(it))
+    }
+
+    /// Whether the task was ready and healthy until it crashed. Its last report then tells its open ports.
+    pub fn failed_while_ready(&self) -> bool {
+        self.message().starts_with(WAS_READY)
     }
 
     /// The ports on which the task listened at the time of its last report.

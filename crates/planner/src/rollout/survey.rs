@@ -34,6 +34,8 @@ pub(crate) struct SlotStanding<'a> {
     /// The current task serves, on a node that is not down.
     pub healthy: bool,
     pub failure: Option<Failure<'a>>,
+    /// No task of the rollout has become ready yet, in any slot.
+    is_unproven: bool,
 }
 
 impl<'a> Survey<'a> {
@@ -101,7 +103,17 @@ impl<'a> SlotStanding<'a> {
             false => lead,
         };
         let healthy = current.is_some_and(|task| view.serves(task));
-        Self { lead, outdated, current, healthy, failure: Failure::of(view, &slot), slot }
+        let is_unproven = super::unfinished(view)
+            .is_some_and(|it| it.kind == RolloutKind::Update && it.done == 0);
+        Self {
+            lead,
+            outdated,
+            current,
+            healthy,
+            failure: Failure::of(view, &slot),
+            is_unproven,
+            slot,
+        }
     }
 
     /// The task that the move to the present revision gave the slot. One of an older revision that
@@ -125,9 +137,15 @@ impl<'a> SlotStanding<'a> {
 
     /// The slot is not up, but neither the rollout nor its revision is why: it never had a node, or
     /// it ran what it should until its node was lost, and no other takes it.
+    ///
+    /// Until a task of the revision has passed its gate, only a slot that the scheduler has failed to place is excused.
+    /// Otherwise the rollout would complete, or stop the next old task, without any evidence that the revision works.
     pub fn waits_for_room(&self) -> bool {
         let ran = |task: &Task| task.status.started_at_ms > 0;
         self.current.is_some_and(|current| {
+            if self.is_unproven {
+                return !self.outdated && self.never_placed() && is_unplaced(current);
+            }
             let moved = matches!(current.reason, Reason::Reschedule(_))
                 && is_unplaced(current)
                 && self.slot.tasks().any(|task| task.revision == current.revision && ran(task));

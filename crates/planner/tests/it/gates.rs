@@ -3,9 +3,11 @@
 use cluster_model::command::ServiceChange;
 use cluster_model::ingress::{Route, Routing};
 use cluster_model::rollout_gate::RolloutGate;
-use cluster_model::spec::{FailureAction, Order, PortSpec, UpdatePolicy};
-use cluster_model::task::condition::FAILED_GATE;
-use cluster_model::{Availability, Command, Observed, RolloutState, ServiceId, StatusReport};
+use cluster_model::spec::{FailureAction, Mode, Order, PortSpec, UpdatePolicy};
+use cluster_model::task::condition::{FAILED_GATE, WAS_READY};
+use cluster_model::{
+    Availability, Command, Desired, Observed, RolloutState, ServiceId, StatusReport,
+};
 
 use crate::world::{CRASH, UNREADY, World, spec};
 
@@ -204,4 +206,51 @@ fn the_loss_of_the_only_old_task_does_not_lift_the_gate() {
     world.ends(world.running(web)[0].id, Observed::Lost);
     world.live(1_000);
     assert_eq!(newest_gate(&world, web).expect("a gate").published_ports, [80, 443]);
+}
+
+#[test]
+fn restart_of_the_old_task_does_not_lift_the_gate() {
+    for (last_message, ports) in [(WAS_READY, vec![80, 443]), ("", vec![])] {
+        let (mut world, web) = world(1, UpdatePolicy::default());
+        report(&mut world, web, 1, Observed::Failed, last_message);
+        world.live(10_000);
+        report(&mut world, web, 1, Observed::Running, "port 80 is published, but nothing listens");
+        world.set_image(web, UNREADY);
+        world.plan();
+        assert_eq!(newest_gate(&world, web).expect("a gate").published_ports, ports);
+    }
+}
+
+#[test]
+fn loss_of_a_gated_task_does_not_complete_the_rollout() {
+    let (mut world, web) = world(1, UpdatePolicy::default());
+    world.set_image(web, UNREADY);
+    world.live(1_000);
+    let nodes: Vec<_> = world.state.nodes().map(|node| node.id).collect();
+    nodes.into_iter().for_each(|node| world.availability(node, Availability::Pause));
+    world.ends(world.holder(web, 1).id, Observed::Lost);
+    world.live(20_000);
+    assert_eq!(world.rollout(web).state, RolloutState::Running);
+}
+
+#[test]
+fn update_that_adds_a_replica_keeps_the_old_task_until_the_new_one_is_ready() {
+    let (mut world, web) = world(1, UpdatePolicy::default());
+    world.update(web, |spec| {
+        spec.mode = Mode::Replicated { replicas: 2 };
+        spec.task.container.image = UNREADY.into();
+    });
+    world.live(20_000);
+    assert_eq!(world.serving(web, 1), 1);
+}
+
+#[test]
+fn scaling_down_removes_a_gated_task_before_one_that_serves() {
+    let (mut world, web) = world(2, UpdatePolicy::default());
+    world.set_image(web, UNREADY);
+    world.live(1_000);
+    world.update(web, |spec| spec.mode = Mode::Replicated { replicas: 1 });
+    world.plan();
+    let removed = world.tasks(web).into_iter().filter(|task| task.desired == Desired::Remove);
+    assert_eq!(removed.map(|task| task.slot).max(), Some(1));
 }

@@ -1,6 +1,6 @@
 //! Rollout gates on a simulated machine.
 
-use cluster_model::task::condition::FAILED_GATE;
+use cluster_model::task::condition::{FAILED_GATE, WAS_READY};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_runtime::ExecAnswer;
@@ -58,7 +58,7 @@ async fn a_task_that_does_not_pass_its_gate_fails_with_the_cause() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_check_may_pass_late_and_the_monitor_time_begins_then() {
-    for (monitor_ms, message) in [(HOUR_MS, FAILED_GATE), (0, "")] {
+    for (monitor_ms, message) in [(HOUR_MS, FAILED_GATE), (0, WAS_READY)] {
         let (mut manager, mut site) = begin().await;
         site.runtime.answer_exec("/check", ExecAnswer::Exit(7, String::new()));
         let scope = site.start(&[manager.address()]).await;

@@ -80,7 +80,7 @@ async fn a_published_port_on_which_nothing_listens_is_told_for_as_long() {
     let awaited = says(&mut session, false).await;
     assert!(awaited.message.ends_with("yet"), "{awaited:?}");
     let ready = says(&mut session, true).await;
-    assert!(ready.message.ends_with("nothing listens on it"), "{ready:?}");
+    assert!(ready.message.contains("nothing listens on it"), "{ready:?}");
     // A route's port is mended, long before the next regular look.
     let mended = pb::Assignment { target_ports: vec![3000], ..task(1, "running") };
     session.assign(11, true, vec![mended]).await;

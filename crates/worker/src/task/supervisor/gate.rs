@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster_model::Observed;
 use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::task::UNHEALTHY;
-use cluster_model::task::condition::{FAILED_GATE, NOT_READY};
+use cluster_model::task::condition::{FAILED_GATE, NOT_READY, WAS_READY};
 use cluster_network::Unheard;
 use tokio::time::Instant;
 
@@ -119,6 +119,14 @@ impl Supervisor {
         }
     }
 
+    /// Whether this process saw the task ready and healthy, with a probe or a port to show for it.
+    fn has_passed_checks(&self) -> bool {
+        let is_ready = self.record.ready == Some(true) && self.readiness_message.is_none();
+        is_ready
+            && self.remarks.is_some()
+            && (self.is_healthy == Some(true) || !self.published().is_empty())
+    }
+
     /// The message of the task's last report.
     pub(super) fn final_message(&self, state: Observed) -> Option<String> {
         let is_monitored = self.unpassed_gate().is_some()
@@ -127,6 +135,14 @@ impl Supervisor {
             // The managers derive the gate of the task's successor from it.
             Observed::Shutdown => self.running_message(),
             Observed::Failed if is_monitored => Some(FAILED_GATE.to_owned()),
+            // A fix is often deployed while the task restarts, and its gate then needs this evidence.
+            Observed::Failed if self.has_passed_checks() => Some(
+                [WAS_READY.to_owned()]
+                    .into_iter()
+                    .chain(self.remark())
+                    .collect::<Vec<_>>()
+                    .join("; "),
+            ),
             Observed::Complete if self.gate.is_some() => Some(FAILED_GATE.to_owned()),
             _ => None,
         }

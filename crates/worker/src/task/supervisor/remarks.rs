@@ -17,6 +17,8 @@ use crate::task::ports::describe_closed;
 const FIRST_LOOK: Duration = Duration::from_secs(5);
 /// How often a task with a remark is checked again, or one with a memory limit.
 const LOOK_AGAIN: Duration = Duration::from_secs(15);
+/// A task with a closed port may be starting, so it is checked more often while it is young, but not more often than this.
+const CLOSED_PORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// How often one that seemed well.
 const LOOK_AT_QUIET: Duration = Duration::from_secs(60);
 /// Fewer may be collected later.
@@ -25,6 +27,7 @@ const ZOMBIES_MIN: u64 = 20;
 /// When to check, and the last remark.
 pub(super) struct Remarks {
     pub at: Instant,
+    started: Instant,
     said: String,
     /// The ports at the start or at the last check.
     ports: Vec<u16>,
@@ -34,7 +37,7 @@ impl Supervisor {
     /// The container runs.
     pub(super) fn expect_remarks(&mut self) {
         let (at, ports) = (Instant::now() + FIRST_LOOK, self.published());
-        self.remarks = Some(Remarks { at, said: String::new(), ports });
+        self.remarks = Some(Remarks { at, started: Instant::now(), said: String::new(), ports });
     }
 
     /// Routes change while a task runs, and whoever has changed one is waiting to hear of its port.
@@ -89,6 +92,7 @@ impl Supervisor {
             Ok(closed) => describe_closed(&closed, targets, self.default_port()),
             Err(error) => Some(format!("failed to list the container's sockets: {error}")),
         };
+        let has_closed_port = closed.is_some();
         let stats = self.stats().await;
         let signal = self.labels.get(UNKNOWN_SIGNAL_LABEL).map(|signal| {
             format!(
@@ -103,7 +107,14 @@ impl Supervisor {
         ];
         remarks.said = told.into_iter().flatten().collect::<Vec<_>>().join("; ");
         let often = !remarks.said.is_empty() || self.has_memory_limit();
-        remarks.at = Instant::now() + if often { LOOK_AGAIN } else { LOOK_AT_QUIET };
+        let interval = match (has_closed_port, often) {
+            (true, _) => {
+                (remarks.started.elapsed() / 10).clamp(CLOSED_PORT_INTERVAL_MIN, LOOK_AGAIN)
+            }
+            (false, true) => LOOK_AGAIN,
+            (false, false) => LOOK_AT_QUIET,
+        };
+        remarks.at = Instant::now() + interval;
         self.remarks = Some(remarks);
     }
 
