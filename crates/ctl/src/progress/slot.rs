@@ -85,7 +85,10 @@ impl Slot {
                 self.ended_well = ended_well(failed);
             }
         }
-        let task = present(&seen.current);
+        // In a rollback, the history of a slot that waits for its turn has a stopped task of the present revision.
+        let is_history =
+            |task: &&pb::Task| seen.outdated.is_some() && task.observed_state == "shutdown";
+        let task = present(&seen.current).filter(|task| !is_history(task));
         let mark = task.map(mark).unwrap_or_default();
         let moved = mark != self.mark;
         if moved {

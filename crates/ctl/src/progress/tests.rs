@@ -65,6 +65,16 @@ fn is_waiting(verdict: &ProgressVerdict) -> bool {
 }
 
 #[test]
+fn slot_with_history_waits_for_its_turn_in_a_slow_rollback() {
+    let mut scene = Scene::new(1, Some(2));
+    scene.service.rollout = Some(pb::Rollout { state: "running".into(), ..Default::default() });
+    let outdated = pb::Task { revision: 2, ..task("b", 1, "running", "running") };
+    let tasks = [task("a", 1, "shutdown", "shutdown"), outdated];
+    assert!(is_waiting(&scene.see(0, &tasks)));
+    assert!(is_waiting(&scene.see(100_000, &tasks)));
+}
+
+#[test]
 fn what_is_new_must_stay_up_and_what_ran_before_need_not() {
     let run = |slot: u32| task(&slot.to_string(), slot, "running", "running");
     let mut created = Scene::new(2, None);

@@ -22,11 +22,11 @@ pub struct Args {
     of: Host,
 
     /// The host's certificate and then those that signed it, in PEM, such as fullchain.pem
-    #[arg(long, value_name = "FILE", required_unless_present = "rm")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["rm", "now"])]
     cert: Option<PathBuf>,
 
     /// Its private key, in PEM and without a password
-    #[arg(long, value_name = "FILE", required_unless_present = "rm")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["rm", "now"])]
     key: Option<PathBuf>,
 
     /// Remove the uploaded certificate; it serves until the cluster has obtained another

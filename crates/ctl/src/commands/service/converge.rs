@@ -286,6 +286,9 @@ async fn follow(
                     }
                     Ok(outcome) => return Ok(outcome),
                     Err(Break::Final(error)) => {
+                        let (service, before) = (tracker.service(), goal.ports_before.as_deref());
+                        Box::pin(ports::warn_if_unreachable(service, before, client, printer))
+                            .await;
                         let hint = ways_on(goal, &error, client).await;
                         return Err(error.hint(hint));
                     }

@@ -95,9 +95,13 @@ async fn remove_upload(
 ) -> Result<Option<String>, Failure> {
     let is_retired =
         |state: &State| !state.certificates().hosts_with_retired_upload(host).is_empty();
-    let is_uploaded = state.certificates().uploaded_for(host).is_some_and(|(name, _)| name == host);
-    if !is_uploaded && !is_retired(state) {
-        return Ok(Some(format!("no certificate was uploaded for {host}")));
+    let upload = state.certificates().uploaded_for(host).map(|(name, _)| name);
+    if upload != Some(host) && !is_retired(state) {
+        let wildcard = upload.map(|name| format!("; the upload for '{name}' keeps serving it"));
+        return Ok(Some(format!(
+            "no certificate was uploaded for {host}{}",
+            wildcard.unwrap_or_default()
+        )));
     }
     let change = match immediately {
         true => CertificateChange::WithdrawUpload { host: host.to_owned() },

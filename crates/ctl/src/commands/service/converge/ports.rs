@@ -54,7 +54,7 @@ pub async fn verify_ports(
     let is_fatal = |it: &&ClosedPort| {
         is_enforced && required.contains(&it.port) && (it.listens_elsewhere || must_listen)
     };
-    let (started, mut announced) = (Instant::now(), None);
+    let (started, mut announced, mut last_cause) = (Instant::now(), None, None);
     loop {
         let (error, default_timeout) = match closed_ports(&service.id, &ports, client).await {
             Ok(closed) => {
@@ -72,7 +72,7 @@ pub async fn verify_ports(
                             with --wait-timeout";
                 let timeout =
                     if port.listens_elsewhere { WRONG_PORT_TIMEOUT } else { START_TIMEOUT };
-                (Error::refused(message).hint(hint), timeout)
+                last_cause.insert((Error::refused(message).hint(hint), timeout)).clone()
             }
             Err(_) if !is_enforced => return Ok(()),
             Err(error) if error.code == Some(Code::NotFound) => return Err(error),
@@ -81,7 +81,8 @@ pub async fn verify_ports(
                 let hint = format!(
                     "the service keeps its new settings; see `clusterctl service ps {name}`"
                 );
-                (Error::timed_out(message).hint(hint), patience.wait_timeout())
+                let unknown = (Error::timed_out(message).hint(hint), patience.wait_timeout());
+                last_cause.clone().unwrap_or(unknown)
             }
         };
         let timeout = patience.wait_timeout.unwrap_or(default_timeout);
@@ -92,6 +93,25 @@ pub async fn verify_ports(
             printer.say(&format!("{error}; waiting up to {} s", timeout.as_secs()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Warns if a failed change has left the service unreachable: a rollback restores neither routes nor published ports.
+pub(super) async fn warn_if_unreachable(
+    service: &pb::Service,
+    ports_before: Option<&[pb::PortSpec]>,
+    client: &mut Client,
+    printer: &mut Printer,
+) {
+    let required = required_ports(service, ports_before.unwrap_or_default());
+    if required.is_empty() || !client.lists_warnings() {
+        return;
+    }
+    let closed = closed_ports(&service.id, &required, client).await.unwrap_or_default();
+    if let Some(port) = closed.iter().find(|port| port.listens_elsewhere) {
+        let name = service.spec.as_ref().map_or("", |spec| &spec.name);
+        printer
+            .say(&format!("warning: service {name} is not reachable: {}", one_line(&port.message)));
     }
 }
 
