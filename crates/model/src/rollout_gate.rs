@@ -34,7 +34,7 @@ pub struct RolloutGate {
     /// The task fails if it has not passed this long after its start.
     pub timeout_ms: Option<u64>,
     /// The task fails earlier if it uses almost no CPU for this long, because it is then no longer starting. This does
-    /// not apply while it listens on no port at all, because it may be waiting for a migration or another service.
+    /// not apply while it lacks a required port and listens on no other, because it may be waiting for a migration.
     pub idle_timeout_ms: Option<u64>,
     /// A crash within this time after the task became ready counts against the rollout.
     pub monitor_ms: u64,
@@ -61,15 +61,15 @@ impl RolloutGate {
         let checked = old.iter().filter(|old| old.was_healthy() || old.is_unhealthy());
         // A running task that listens is preferred, because another one may still be starting after a failed update.
         let listens = |old: &Task| old.is_up() && old.open_ports() == OpenPorts::All;
-        // A task that listens nowhere may be restarting, so an earlier one with evidence of open ports is preferred.
-        let has_open_ports = |old: &Task| match old.open_ports() {
-            OpenPorts::All => old.is_up() || old.failed_while_ready(),
-            only => !only.is_empty(),
-        };
         let is_reported = |old: &Task| old.status.state != Observed::Lost;
-        let latest = checked.max_by_key(|old| {
-            (listens(old), has_open_ports(old), old.is_up(), is_reported(old), old.version)
-        });
+        let (crashed, checked): (Vec<&&Task>, _) =
+            checked.partition(|old| old.failed_while_ready());
+        let latest = checked
+            .into_iter()
+            .max_by_key(|old| (listens(old), old.is_up(), is_reported(old), old.version));
+        // A task that listens nowhere may be restarting, so its crashed predecessor is the better evidence.
+        let crashed = crashed.into_iter().max_by_key(|old| old.version);
+        let latest = latest.filter(|old| !old.open_ports().is_empty()).or(crashed).or(latest);
         let mut current = old.iter().filter(|old| old.is_up()).chain(latest);
         let open = latest.map_or(OpenPorts::Only(Vec::new()), |old| old.open_ports());
         let was_open = |port: &u16| open.contains(*port);

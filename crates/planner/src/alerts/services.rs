@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use cluster_model::alerts::Kind;
 use cluster_model::task::Moved;
+use cluster_model::understanding::KNOWS_ROLLOUT_GATES;
 use cluster_model::{
     Desired, Observed, Reason, RolloutKind, RolloutState, Service, State, Task, TaskId,
 };
@@ -34,7 +35,7 @@ pub(super) struct Memory {
     is_untold: bool,
     /// The last task that was seen ready.
     served: Option<TaskId>,
-    /// Whether that task listened on any port.
+    /// Whether the service listened on any port before its outage.
     has_listened: bool,
     degraded: degraded::Memory,
 }
@@ -138,7 +139,13 @@ impl Memory {
         if let Some(task) =
             tasks(slots).find(|task| serves(state, task) && (!is_down || listens(task)))
         {
-            (self.served, self.has_listened) = (Some(task.id), !task.open_ports().is_empty());
+            self.served = Some(task.id);
+            if !is_down {
+                // Older workers report a task as ready before they have checked its ports.
+                let node = task.node.and_then(|node| state.node(node));
+                self.has_listened = !task.open_ports().is_empty()
+                    && node.is_some_and(|it| it.description.understands() >= KNOWS_ROLLOUT_GATES);
+            }
             return None;
         }
         // One that ended well and is not to be restarted has done its work.

@@ -1,5 +1,6 @@
 //! Where each slot stands between two revisions.
 
+use cluster_model::spec::FailureAction;
 use cluster_model::{Reason, Rollout, RolloutKind, Task, TaskId};
 
 use super::failure::Failure;
@@ -34,7 +35,7 @@ pub(crate) struct SlotStanding<'a> {
     /// The current task serves, on a node that is not down.
     pub healthy: bool,
     pub failure: Option<Failure<'a>>,
-    /// No task of the rollout has become ready yet, in any slot.
+    /// The slot's task has the revision of a gated update, of which no task in any slot has become ready yet.
     is_unproven: bool,
 }
 
@@ -103,8 +104,12 @@ impl<'a> SlotStanding<'a> {
             false => lead,
         };
         let healthy = current.is_some_and(|task| view.serves(task));
-        let is_unproven = super::unfinished(view)
-            .is_some_and(|it| it.kind == RolloutKind::Update && it.done == 0);
+        let is_unproven = view.service.update_policy().failure_action != FailureAction::Continue
+            && super::unfinished(view).is_some_and(|it| {
+                it.kind == RolloutKind::Update
+                    && it.done == 0
+                    && current.is_some_and(|task| task.revision == it.to)
+            });
         Self {
             lead,
             outdated,

@@ -254,3 +254,18 @@ fn scaling_down_removes_a_gated_task_before_one_that_serves() {
     let removed = world.tasks(web).into_iter().filter(|task| task.desired == Desired::Remove);
     assert_eq!(removed.map(|task| task.slot).max(), Some(1));
 }
+
+#[test]
+fn change_of_placement_completes_although_a_lost_slot_has_no_node() {
+    let (mut world, web) = world(2, UpdatePolicy::default());
+    let nodes: Vec<_> = world.state.nodes().map(|node| node.id).collect();
+    nodes.into_iter().for_each(|node| world.availability(node, Availability::Pause));
+    world.ends(world.holder(web, 2).id, Observed::Lost);
+    world.live(1_000);
+    world.update(web, |spec| {
+        spec.task.placement.constraints =
+            vec!["node.labels.absent!=1".parse().expect("a constraint")];
+    });
+    world.live(20_000);
+    assert_eq!(world.rollout(web).state, RolloutState::Completed);
+}

@@ -18,7 +18,7 @@ use cluster_wire::Code;
 use tonic::Streaming;
 
 pub use self::goal::Goal;
-pub use self::ports::verify_ports;
+pub use self::ports::{PortBaseline, verify_ports};
 use super::images;
 use crate::commands::route::announce::announce;
 use crate::invocation::Invocation;
@@ -280,13 +280,13 @@ async fn follow(
                 match look(printer, screen, goal, &mut tracker, &mut stream, &mut blind_since).await
                 {
                     Ok(WatchOutcome::Converged) if !goal.ignores_ports && !patience.skips_ports => {
-                        let (service, before) = (tracker.service(), goal.ports_before.as_deref());
+                        let (service, before) = (tracker.service(), &goal.port_baseline);
                         Box::pin(verify_ports(service, before, client, printer, patience)).await?;
                         return Ok(WatchOutcome::Converged);
                     }
                     Ok(outcome) => return Ok(outcome),
                     Err(Break::Final(error)) => {
-                        let (service, before) = (tracker.service(), goal.ports_before.as_deref());
+                        let (service, before) = (tracker.service(), &goal.port_baseline);
                         Box::pin(ports::warn_if_unreachable(service, before, client, printer))
                             .await;
                         let hint = ways_on(goal, &error, client).await;

@@ -7,7 +7,7 @@ use cluster_compose::stack::LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
 
-use super::ports::published_ports;
+use super::ports::{PortBaseline, published_ports};
 use crate::output::Printer;
 use crate::progress::Before;
 
@@ -30,8 +30,7 @@ pub struct Goal {
     pub(super) may_end: bool,
     /// The wait ends with their URLs.
     pub(super) has_routes: bool,
-    /// The published ports before the change, unless the service is new.
-    pub(super) ports_before: Option<Vec<pb::PortSpec>>,
+    pub(super) port_baseline: PortBaseline,
     pub(super) ignores_ports: bool,
     /// What the managers found worth saying, until it is said.
     warnings: Cell<Vec<String>>,
@@ -57,7 +56,7 @@ impl Goal {
             is_of_stack: spec.labels.contains_key(LABEL),
             may_end: false,
             has_routes: false,
-            ports_before: None,
+            port_baseline: PortBaseline::default(),
             ignores_ports: false,
             warnings: Cell::default(),
         }
@@ -72,9 +71,10 @@ impl Goal {
         Self { has_routes: !routing.routes.is_empty(), ..self }
     }
 
-    /// Records the published ports of the service, or of its predecessor, before the change.
+    /// For a new service that takes the place of `old`.
     pub fn replacing(self, old: &pb::Service) -> Self {
-        Self { ports_before: Some(published_ports(old)), ..self }
+        let port_baseline = PortBaseline { published: published_ports(old), is_replacement: true };
+        Self { port_baseline, ..self }
     }
 
     /// For commands whose success does not depend on the service's ports.
@@ -99,7 +99,9 @@ impl Goal {
             rollout: service.rollout.clone(),
             ..Before::default()
         };
-        Self { before, ..Self::created(service.id.clone(), &spec, version).replacing(service) }
+        let port_baseline =
+            PortBaseline { published: published_ports(service), is_replacement: false };
+        Self { before, port_baseline, ..Self::created(service.id.clone(), &spec, version) }
     }
 
     /// The managers are about to update `service`, or have begun to.

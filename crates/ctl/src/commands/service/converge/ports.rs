@@ -27,17 +27,23 @@ const WRONG_PORT_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of tasks that are checked. Replicas are alike, except that standby replicas may not listen.
 const SAMPLE_SIZE: usize = 16;
 
+/// What the check needs to know about the time before the change. The default suits a new or unchanged service.
+#[derive(Default)]
+pub struct PortBaseline {
+    pub(super) published: Vec<pb::PortSpec>,
+    /// The service has taken the place of another one, so its first revision is an update for its users.
+    pub(super) is_replacement: bool,
+}
+
 /// Waits until some task listens on each [required port](required_ports), and warns of other closed ports.
-///
-/// `ports_before` are the published ports before the change. It is `None` if the service is new, or was not changed.
 pub async fn verify_ports(
     service: &pb::Service,
-    ports_before: Option<&[pb::PortSpec]>,
+    baseline: &PortBaseline,
     client: &mut Client,
     printer: &mut Printer,
     patience: &Patience,
 ) -> Result<(), Error> {
-    let required = required_ports(service, ports_before.unwrap_or_default());
+    let required = required_ports(service, &baseline.published);
     let published = published_ports(service).into_iter().map(|port| port.target);
     let ports: BTreeSet<u32> = published.chain(required.iter().copied()).collect();
     // Managers before 0.4.0 cannot check ports, and the command then ends as it did with their release.
@@ -50,7 +56,7 @@ pub async fn verify_ports(
     let is_enforced = !required.is_empty()
         && spec.update.is_none_or(|it| it.failure_action() != FailureAction::Continue);
     // A script may create a service first, and then the database that it waits for.
-    let must_listen = ports_before.is_some() || service.revision > 1;
+    let must_listen = baseline.is_replacement || service.revision > 1;
     let is_fatal = |it: &&ClosedPort| {
         is_enforced && required.contains(&it.port) && (it.listens_elsewhere || must_listen)
     };
@@ -99,11 +105,11 @@ pub async fn verify_ports(
 /// Warns if a failed change has left the service unreachable: a rollback restores neither routes nor published ports.
 pub(super) async fn warn_if_unreachable(
     service: &pb::Service,
-    ports_before: Option<&[pb::PortSpec]>,
+    baseline: &PortBaseline,
     client: &mut Client,
     printer: &mut Printer,
 ) {
-    let required = required_ports(service, ports_before.unwrap_or_default());
+    let required = required_ports(service, &baseline.published);
     if required.is_empty() || !client.lists_warnings() {
         return;
     }

@@ -7,7 +7,7 @@ use tokio::signal::unix::SignalKind;
 
 use super::Deploy;
 use crate::commands::route::announce::announce;
-use crate::commands::service::converge::{self, End, last_lines};
+use crate::commands::service::converge::{self, End, PortBaseline, last_lines};
 use crate::commands::stack::deploy::order::condition;
 use crate::commands::stack::outcome::unhealthy;
 use crate::commands::stack::queue::reached;
@@ -185,7 +185,14 @@ impl Deploy<'_> {
             let unchanged = stack.services.iter().filter(is_unchanged);
             for member in unchanged.filter(|it| is_routed(it) || !it.spec.ports.is_empty()) {
                 let service = converge::read(&mut self.client, &member.spec.name).await?;
-                converge::verify_ports(&service, None, &mut self.client, printer, patience).await?;
+                converge::verify_ports(
+                    &service,
+                    &PortBaseline::default(),
+                    &mut self.client,
+                    printer,
+                    patience,
+                )
+                .await?;
             }
             announce(&routed, &mut self.client, printer, patience).await;
             Ok(None)
