@@ -1,6 +1,7 @@
 //! `cargo xtask bench lists`: the cost of lists, deploys and an idle leader in a cluster with many services.
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,6 +16,8 @@ use crate::{interrupt, setup};
 
 const NAME: &str = "bench-lists";
 const RUNS: u32 = 10;
+/// One deploy changes at most 1,000 services.
+const STACK_SIZE: u64 = 1000;
 /// The leader still issues certificates after a deploy has returned.
 const SETTLE: Duration = Duration::from_secs(15);
 pub(super) const LISTS: [&str; 7] =
@@ -26,7 +29,7 @@ pub(super) struct Args {
     /// Use the programs in this folder instead of building them.
     #[arg(long)]
     bin_dir: Option<PathBuf>,
-    /// The number of services. Each has no replicas, a route, a secret and a volume.
+    /// The number of services, in stacks of 1,000. Each has no replicas, a route, a secret and a volume.
     #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u64).range(1..=5000))]
     services: u64,
     /// How long the idle leader is measured, with and without an alert target.
@@ -42,10 +45,10 @@ pub(super) fn run(args: &Args) -> Result<()> {
     network::with(&options, |cluster| measure(cluster, args))
 }
 
-/// Writes the Compose file of the stack `many`, and returns its path.
-pub(super) fn write_stack(directory: &Path, count: u64) -> Result<PathBuf> {
+/// Writes the Compose file of the stack `many`, with a service for each of `numbers`, and returns its path.
+pub(super) fn write_stack(directory: &Path, numbers: Range<u64>) -> Result<PathBuf> {
     let [mut services, mut secrets, mut volumes] = [const { String::new() }; 3];
-    for name in (0..count).map(|number| format!("app{number:04}")) {
+    for name in numbers.map(|number| format!("app{number:04}")) {
         services += &format!(
             "  {name}: {{image: 'web:1', deploy: {{replicas: 0}}, secrets: [{name}], volumes: ['{name}:/data'], \
              x-routes: ['{name}.test,port=80,tls=internal']}}\n"
@@ -62,7 +65,6 @@ pub(super) fn write_stack(directory: &Path, count: u64) -> Result<PathBuf> {
 
 fn measure(cluster: &Cluster, args: &Args) -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let file = write_stack(directory.path(), args.services)?.display().to_string();
     let processes = cluster.lab.processes("manager-1")?;
     let manager =
         processes.iter().find(|it| it.name == "cluster-manager").context("no manager runs")?;
@@ -87,9 +89,13 @@ fn measure(cluster: &Cluster, args: &Args) -> Result<()> {
         anyhow::Ok(())
     };
     println!("| {} services | elapsed | CPU of the manager |\n| --- | --- | --- |", args.services);
-    time(DEPLOY, &["-c", &file], 1)?;
+    for first in (0..args.services).step_by(STACK_SIZE as usize) {
+        let file = write_stack(directory.path(), first..args.services.min(first + STACK_SIZE))?;
+        let flags = ["-c", &file.display().to_string(), &format!("from{first}")];
+        time(DEPLOY, &flags, 1)?;
+        time("stack diff", &flags, RUNS)?;
+    }
     idle("without")?;
-    time("stack diff", &["-c", &file], RUNS)?;
     LISTS.iter().try_for_each(|list| time(list, &[], RUNS))?;
     // This is the loopback address of the manager's own namespace in the lab.
     cluster.ctl(&["alert", "create", "bench", "--webhook", "http://127.0.0.1:9"])?;

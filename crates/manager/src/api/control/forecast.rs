@@ -25,7 +25,9 @@ pub async fn run(
 ) -> Result<pb::ForecastResponse, Failure> {
     let pb::ForecastRequest { change, then } = request;
     if then.len() >= CHANGES_MAX {
-        let problem = format!("field `then`: more than {CHANGES_MAX} changes at once");
+        let problem = format!(
+            "field `then`: more than {CHANGES_MAX} changes at once; split a stack with more services into several"
+        );
         return Err(Failure::new(Code::InvalidField, problem));
     }
     let changes = std::iter::once(change).chain(then.into_iter().map(|next| next.change));

@@ -24,7 +24,7 @@ pub fn count(bin_dir: &Path, services: u64) -> Result<Counts> {
     eprintln!("counting clusterctl with {services} services");
     let directory = tempfile::tempdir()?;
     let (data, ctl) = (directory.path().join("manager"), bin_dir.join("clusterctl"));
-    write_stack(directory.path(), services)?;
+    write_stack(directory.path(), 0..services)?;
     let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
     let mut manager = Command::new(bin_dir.join("cluster-manager"));
     manager
