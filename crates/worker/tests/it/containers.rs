@@ -71,7 +71,8 @@ fn http_readiness_lets_traffic_come_and_go() {
         let (mut session, _) = machine.manager.session().await;
         let text = "mkdir /tmp/www; httpd -f -p 8080 -h /tmp/www &";
         let probes = health(None, Some(probe(http(8080, "/ok"))));
-        let task = script(1, text, |spec| spec.health = Some(probes));
+        let mut task = script(1, text, |spec| spec.health = Some(probes));
+        task.target_ports = vec![8080];
         session.assign(10, true, vec![task]).await;
         session.recorded(&id(1), "starting").await;
         let first = id(1);
