@@ -88,6 +88,10 @@ fn a_file_system_is_mended_or_left_to_people_before_it_is_mounted() {
     bench.open(&claim, 24 * MIB).expect("made");
     let spoil = |how: &str| {
         umount2(claim.copy(), MntFlags::empty()).expect("free");
+        // A mount namespace that a parallel test has just created may still hold the device, which skips the check.
+        let device = super::device::Device::attach(&bench.image()).expect("attached");
+        assert!((0..60).any(|_| device.gets_free().expect("checked")), "the device stays in use");
+        drop(device);
         for line in [how, "ssv state 2"] {
             run("debugfs", &["-w".as_ref(), "-R".as_ref(), line.as_ref(), bench.image().as_ref()])
                 .expect("spoiled");
