@@ -48,8 +48,8 @@ fn grow(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut 
     }
 }
 
-/// Removes first the slots that do not run, then those that are not ready, then those on the node with the most tasks of
-/// this service, and then the highest.
+/// Removes slots in this order: not running, not ready, on the node with the most tasks of this service, and with the
+/// highest number.
 fn shrink(view: &StageView<'_>, occupied: &[Slot<'_>], wanted: usize, steps: &mut Steps) {
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut order: Vec<(u8, u32, u32, usize)> = Vec::with_capacity(occupied.len());

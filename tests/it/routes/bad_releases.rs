@@ -151,7 +151,7 @@ fn commands_fail_while_a_route_or_a_moved_port_leads_to_a_closed_port() {
     let replaced = deploy("deploy: {mode: global}, entrypoint: [/web, hang]");
     assert!(replaced.code == 1 && replaced.stderr.contains("is not reachable"), "{replaced:?}");
 
-    // A new service that listens nowhere may be waiting for what the user creates next.
+    // A new service that listens nowhere may be waiting for a database that the user creates next.
     create(&cluster, "late", &["--route", "late.test,tls=off", "--env", "START_DELAY_MS=600000"]);
     good("service update --label-add a=b late");
 }

@@ -46,7 +46,7 @@ fn first_life(s3: &mut S3) -> (Kept, [Backup; 4]) {
     site.run_with("volume update db --yes", &DUMP);
     site.protected("maria");
     let backups = std::array::from_fn(|n| Backup::make(&site, &writers[n], DATABASES[n].4));
-    // A backup is dated by its start. A state that is newer than one more backup therefore lists all those above.
+    // A backup is dated by its start. A state that is newer than one more backup therefore lists all earlier backups.
     site.run("volume backup a");
     let last_ms = site.part("a")["backup"]["last"]["at_ms"].as_u64().expect("a time");
     site.wait("the managers' state is in the bucket", || {

@@ -64,7 +64,7 @@ impl Task {
         self.status.started_at_ms > 0 && !failing.iter().any(|it| self.message().starts_with(it))
     }
 
-    /// Whether the task was ready and healthy until it crashed. Its last report then tells its open ports.
+    /// Whether the task was ready and healthy until it crashed. Its last report then records any closed ports.
     pub fn failed_while_ready(&self) -> bool {
         self.message().starts_with(WAS_READY)
     }

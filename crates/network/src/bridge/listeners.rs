@@ -69,7 +69,7 @@ impl Listeners {
         self.reachable
     }
 
-    /// Returns those of `ports` that cannot be reached from outside the container.
+    /// Returns the requested ports that cannot be reached from outside the container.
     pub fn closed(&self, ports: &[u16]) -> Vec<Unheard> {
         // Managers derive rollout gates from the listed ports, so the requested ones have priority. Routed ports are last.
         let requested = ports.iter().rev().filter(|port| self.reachable.contains(port));

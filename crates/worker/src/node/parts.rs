@@ -106,7 +106,7 @@ pub trait Network: Send + Sync {
     async fn attach(&self, id: &str, place: Option<Place>) -> Result<Attached, NetworkError>;
     /// Takes it away; none is fine.
     async fn detach(&self, id: &str) -> Result<(), NetworkError>;
-    /// Returns those of `ports` on which a container does not listen.
+    /// Returns the requested ports on which a container does not listen.
     async fn closed_ports(&self, _id: &str, _ports: &[u16]) -> std::io::Result<Vec<Unheard>> {
         Ok(Vec::new())
     }

@@ -24,7 +24,7 @@ pub fn default_port(labels: &BTreeMap<String, String>) -> u16 {
     }
 }
 
-/// Explains the first closed port. If there are several, it also lists those of `targets`, so that an unused published
+/// Explains the first closed port. If there are several, it also lists the closed `targets`, so that an unused published
 /// port does not hide the port of a route. Routed ports are at the end of `targets`, and 0 stands for `default_port`.
 pub fn describe_closed(closed: &[Unheard], targets: &[u16], default_port: u16) -> Option<String> {
     let first = closed.first()?;

@@ -64,7 +64,7 @@ impl Supervisor {
         ports.is_empty() || self.closed_ports(&ports).await.is_ok_and(|it| it.len() < ports.len())
     }
 
-    /// Returns those of `ports` on which the task does not listen.
+    /// Returns the requested ports on which the task does not listen.
     pub(super) async fn closed_ports(&self, ports: &[u16]) -> io::Result<Vec<Unheard>> {
         // To list sockets the kernel walks a table for the whole machine, which takes milliseconds.
         if ports.is_empty() {

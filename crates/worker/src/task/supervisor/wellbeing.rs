@@ -141,7 +141,7 @@ impl Supervisor {
 
     /// Lets connections come. The message is for a task that is unhealthy nevertheless.
     pub(super) async fn become_ready(&mut self, message: Option<String>) {
-        // A port that was closed during the start is probably open now, and a passed probe says nothing about ports.
+        // A port that was closed during the start is probably open now, and a probe may pass while a published port is closed.
         if self.remark().is_some() || (self.probing.is_some() && !self.published().is_empty()) {
             self.update_remark().await;
         }

@@ -27,7 +27,7 @@ const WRONG_PORT_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of tasks that are checked. Replicas are alike, except that standby replicas may not listen.
 const SAMPLE_SIZE: usize = 16;
 
-/// What the check needs to know about the time before the change. The default suits a new or unchanged service.
+/// The service's ports before the change. The default suits a new or unchanged service.
 #[derive(Default)]
 pub struct PortBaseline {
     pub(super) published: Vec<pb::PortSpec>,
@@ -128,7 +128,7 @@ pub(super) fn published_ports(service: &pb::Service) -> Vec<pb::PortSpec> {
     ports.into_iter().filter(|port| port.protocol() != pb::port_spec::Protocol::Udp).collect()
 }
 
-/// The container ports of routes, and those that take the place of a published port's former target. Other published ports
+/// Returns the container ports of routes, and the changed targets of published ports. Other published ports
 /// may be unused on purpose, such as that of a debugger.
 fn required_ports(service: &pb::Service, before: &[pb::PortSpec]) -> BTreeSet<u32> {
     let routes = service.routing.iter().flat_map(|routing| &routing.routes);
