@@ -21,9 +21,8 @@ use crate::output::Printer;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a port may stay closed by default. It equals the default progress deadline, which limits rollout gates.
+/// It also applies if another port is open, because programs such as a JVM open a management port long before they serve.
 const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// The same for a program that listens elsewhere, and has therefore probably finished starting.
-const WRONG_PORT_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of tasks that are checked. Replicas are alike, except that standby replicas may not listen.
 const SAMPLE_SIZE: usize = 16;
 
@@ -76,9 +75,7 @@ pub async fn verify_ports(
                     format!("service {name} is not reachable: {}", one_line(&port.message));
                 let hint = "the service keeps its new settings; correct the port or the program, or allow a slow start \
                             with --wait-timeout";
-                let timeout =
-                    if port.listens_elsewhere { WRONG_PORT_TIMEOUT } else { START_TIMEOUT };
-                last_cause.insert((Error::refused(message).hint(hint), timeout)).clone()
+                last_cause.insert((Error::refused(message).hint(hint), START_TIMEOUT)).clone()
             }
             Err(_) if !is_enforced => return Ok(()),
             Err(error) if error.code == Some(Code::NotFound) => return Err(error),
