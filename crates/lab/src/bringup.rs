@@ -17,13 +17,14 @@ use crate::daemons::{
 };
 use crate::doors;
 use crate::error::{Error, Result};
-use crate::exec::CLIENT;
-use crate::lab::{Lab, Role, require_root};
+use crate::lab::{Lab, require_root};
+use crate::netns::CLIENT;
 use crate::node::Hall;
 use crate::options::{LabOptions, Machine};
 use crate::process::wait_for;
 use crate::programs::{check_programs, check_tools};
 use crate::ready;
+use crate::role::Role;
 use crate::state::{Folder, Node, State, machine_boot_id};
 use crate::teardown;
 

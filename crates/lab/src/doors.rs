@@ -6,27 +6,18 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::daemons::{manager_address, write_context};
 use crate::error::{Error, Result};
-use crate::exec::CLIENT;
 use crate::forward::{self, Mapping};
-use crate::lab::Role;
+use crate::netns::CLIENT;
 use crate::node::{AGENT, Hall};
 use crate::process::{Identity, wait_for};
-use crate::state::State;
+use crate::role::Role;
+use crate::state::{Exposed, State};
 
 const ENDS_WITHIN: Duration = Duration::from_secs(2);
-
-/// A published port that the machine reaches.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Exposed {
-    pub listen: SocketAddr,
-    pub port: u16,
-    pub process: Identity,
-}
 
 /// Opens an address for each manager and writes the machine's context, which names them.
 pub(crate) fn open_managers(hall: &Hall<'_>, state: &mut State, context: &Value) -> Result<()> {

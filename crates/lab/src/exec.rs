@@ -16,13 +16,11 @@ use crate::cgroup::Hierarchy;
 use crate::clock;
 use crate::enter::{Entry, unblock_signals};
 use crate::error::{Error, Result};
-use crate::netns;
+use crate::netns::{self, CLIENT};
 use crate::node::AGENT;
 use crate::state::{Folder, Node, State};
 use crate::switch::Switch;
 
-/// The name of the client's namespace, also accepted as a place to run commands.
-pub(crate) const CLIENT: &str = "client";
 const NOT_FOUND: i32 = 127;
 
 /// Where a command runs.

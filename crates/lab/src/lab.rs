@@ -23,17 +23,18 @@ use crate::bringup;
 use crate::cgroup::Hierarchy;
 use crate::doors;
 use crate::error::{Error, Result};
-use crate::exec::{self, CLIENT, Place};
-use crate::netns;
+use crate::exec::{self, Place};
+use crate::netns::{self, CLIENT};
 use crate::node::Hall;
 use crate::options::{LabOptions, Machine, validate_name};
 use crate::process::Process;
+use crate::role::Role;
 use crate::state::{Folder, State};
 use crate::switch::Switch;
 use crate::teardown;
 
 pub use self::settle::Settled;
-pub use self::status::{NodeState, NodeStatus, Role};
+pub use self::status::{NodeState, NodeStatus};
 
 /// A lab that is up.
 #[derive(Debug)]

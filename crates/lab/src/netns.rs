@@ -13,6 +13,9 @@ use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use crate::error::{Error, Result};
 
+/// The name of the client's namespace, also accepted as a place to run commands.
+pub(crate) const CLIENT: &str = "client";
+
 const FOLDER: &str = "/run/netns";
 
 /// The file that names the namespace.

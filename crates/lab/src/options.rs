@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::clock;
 use crate::error::{Error, Result};
-use crate::lab::Role;
+use crate::role::Role;
 use crate::wiring::Wiring;
 
 const MAX_MANAGERS: usize = 7;

@@ -4,7 +4,8 @@ use std::process::Output;
 
 use serde_json::Value;
 
-use crate::lab::{Lab, Role};
+use crate::lab::Lab;
+use crate::role::Role;
 use crate::state::State;
 
 /// Runs a command as the client; its output, or why it failed.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,10 +14,9 @@ use std::time::Duration;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-use crate::doors::Exposed;
 use crate::error::{Error, Result};
-use crate::lab::Role;
 use crate::process::{Identity, wait_for};
+use crate::role::Role;
 use crate::switch::{Cut, Shaped};
 use crate::wiring::Cards;
 
@@ -79,6 +78,14 @@ pub(crate) struct Node {
     pub env: Vec<(String, String)>,
     /// The first process of the node's PID namespace; none while the node is off.
     pub init: Option<Identity>,
+}
+
+/// A published port that the machine reaches.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Exposed {
+    pub listen: SocketAddr,
+    pub port: u16,
+    pub process: Identity,
 }
 
 impl Node {

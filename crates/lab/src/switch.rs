@@ -18,8 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::enter::Entry;
 use crate::error::{Error, Result};
-use crate::exec::CLIENT;
-use crate::netns;
+use crate::netns::{self, CLIENT};
 use crate::relay::Link;
 use crate::wiring::{Address, Cards};
 

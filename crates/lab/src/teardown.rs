@@ -11,8 +11,8 @@ use std::time::Duration;
 use nix::mount::{MntFlags, umount2};
 
 use crate::error::{Error, Result};
-use crate::exec::CLIENT;
 use crate::lab::Lab;
+use crate::netns::CLIENT;
 use crate::state::State;
 use crate::{loops, netns};
 

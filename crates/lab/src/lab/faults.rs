@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 
 use super::Lab;
 use crate::error::Result;
-use crate::exec::CLIENT;
+use crate::netns::CLIENT;
 use crate::node::Hall;
 use crate::state::State;
 use crate::switch::{Cut, Direction};

@@ -2,7 +2,7 @@
 
 use super::Lab;
 use crate::error::{Error, Result};
-use crate::exec::CLIENT;
+use crate::netns::CLIENT;
 use crate::process::wait_for;
 use crate::relay::{LaneRule, Link};
 use crate::state::State;

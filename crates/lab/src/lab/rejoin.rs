@@ -8,8 +8,8 @@ use serde_json::Value;
 use super::Lab;
 use crate::daemons::manager_address;
 use crate::error::{Error, Result};
-use crate::lab::Role;
 use crate::ready;
+use crate::role::Role;
 use crate::state::State;
 use crate::teardown;
 

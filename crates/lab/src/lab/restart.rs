@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Lab;
 use crate::doors;
 use crate::error::{Error, Result};
-use crate::exec::CLIENT;
+use crate::netns::CLIENT;
 use crate::node::{Hall, is_mount_point};
 use crate::state::{Node, State};
 use crate::teardown;

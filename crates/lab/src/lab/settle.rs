@@ -3,10 +3,11 @@
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use super::{Lab, Role};
+use super::Lab;
 use crate::daemons::manager_address;
 use crate::error::{Error, Result};
 use crate::ready;
+use crate::role::Role;
 use crate::state::{Node, State};
 
 /// Between questions; each costs a process and a handshake.
