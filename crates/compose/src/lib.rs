@@ -2,8 +2,8 @@
 //!
 //! *Flow.* [`load`] makes one tree of several files, in which every part knows its file and line: it reads each text
 //! with `yaml`, fills in `variables`, makes forms `long`, follows `extends` and `include`, and lets `merge` add the
-//! next file. [`stack::read`] turns that tree into the specs of services, networks, secrets and configs. [`values`]
-//! parses single values, for these files and for the flags of `clusterctl`.
+//! next file. [`stack::read`] turns that tree into the specs of services, networks, secrets and configs. Single values
+//! are parsed by [`cluster_values`].
 //!
 //! What never lives here: connections to a cluster, and printing. The caller opens the Compose files; only [`stack`]
 //! reads the files that they name beside them.
@@ -18,7 +18,6 @@ mod node;
 mod paths;
 mod scalar;
 pub mod stack;
-pub mod values;
 mod variables;
 mod yaml;
 

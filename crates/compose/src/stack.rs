@@ -35,22 +35,18 @@ use std::path::Path;
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;
+use cluster_values::protection::ProtectionChange;
+pub use cluster_values::stack::{EXPOSE_LABEL, LABEL};
 
 pub use self::deployed::COMPOSE_RULES_LABEL;
-pub use self::expose::{EXPOSE_LABEL, exposed_ports};
-pub use self::mounts::DOCKER_SOCKETS;
 use self::objects::Objects;
-pub use self::objects::slug;
 pub use self::order::{DEPENDS_ON_LABEL, stop_groups};
 use self::part::{Part, unknown};
 pub use self::routes::{Share, excludes, is_web_port, problem as routing_problem};
 pub use self::service::is_node_local;
 pub use self::traefik::rule as traefik_rule;
-use crate::values::protection::ProtectionChange;
 use crate::{Node, Problem, SourcePlace};
 
-/// The label that says which stack an object belongs to, as Docker has it.
-pub const LABEL: &str = "com.docker.stack.namespace";
 const KEYS: [&str; 8] =
     ["services", "networks", "volumes", "secrets", "configs", "models", "name", "version"];
 

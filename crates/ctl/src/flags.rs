@@ -1,5 +1,5 @@
 //! Values of flags that need `clap`, files or this process's environment. All others are parsed in
-//! [`cluster_compose::values`].
+//! [`cluster_values`].
 
 mod environment;
 mod pem;

@@ -1,7 +1,7 @@
 //! What fuzz targets call of this program: every parser of a single flag, and the whole command
 //! line. The module exists under the feature `fuzzing` alone.
 
-use cluster_compose::values::{
+use cluster_values::{
     amount, constraint, container, duration, environment, label, moment, mount, placement, port,
     probe, protection, route, schedule, template, words,
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster_client::contexts::Selection;
 use cluster_client::{Client, Clock, Error};
-use cluster_compose::values::duration::duration;
+use cluster_values::duration::duration;
 use futures::future::LocalBoxFuture;
 
 use crate::output::Printer;

@@ -1,6 +1,6 @@
 //! `clusterctl`: the command line of a cluster, for people and scripts.
 //!
-//! *Flow.* Arguments become a request: `cluster_compose::values` and `flags` parse single flags, and
+//! *Flow.* Arguments become a request: `cluster_values` and `flags` parse single flags, and
 //! `commands/<noun>/<verb>` builds the request. [`cluster_client`] sends it to a manager and shapes the response into
 //! views, which `output` prints. Data goes to stdout, messages to stderr.
 //!

@@ -3,8 +3,8 @@
 use std::fs;
 
 use cluster_client::Error;
-use cluster_compose::values::moment::{Moment, since};
 use cluster_input::quote::shown;
+use cluster_values::moment::{Moment, since};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::Pieces;

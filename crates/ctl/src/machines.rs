@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use cluster_client::view::NodeView;
 use cluster_client::{Client, Error};
-use cluster_compose::values::constraint::ON_MANAGERS;
 use cluster_pb::types::v1 as pb;
+use cluster_values::constraint::ON_MANAGERS;
 
 const ON_WORKERS: &str = "node.role==worker";
 

@@ -11,13 +11,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::access::Rights;
-use crate::containers::Container;
+use crate::containers::container::Container;
 use crate::control::Control;
 use crate::error::Error;
 use crate::filters::Filters;
 use crate::lenient;
 use crate::mirror::Objects;
-use crate::server::Shared;
+use crate::shared::Shared;
 
 /// A config of the largest size, in base64, fits.
 const BODY_BYTES_MAX: usize = 2 << 20;

@@ -1,8 +1,9 @@
 //! Tasks as containers. A client sees those of all nodes, as if they ran on one machine.
 
-mod container;
+pub mod container;
 mod ending;
 mod image;
+pub mod meters;
 mod names;
 #[cfg(test)]
 pub mod samples;
@@ -24,7 +25,6 @@ use crate::route::routes;
 use crate::time::now_ms;
 
 pub use container::{Container, Health, State, protocol};
-pub use stats::Meters;
 pub use view::summary;
 
 routes! {

@@ -2,7 +2,7 @@
 //!
 //! Unlike in Docker, a program ends when its client leaves, and a detached one when this server does.
 
-mod records;
+pub mod records;
 mod relay;
 
 use std::sync::Arc;
@@ -28,8 +28,6 @@ use crate::frames::Framing;
 use crate::ids;
 use crate::reply::{self, Reply};
 use crate::route::routes;
-
-pub use records::Execs;
 
 routes! {
     POST "/containers/{}/exec" Manage => create;

@@ -4,6 +4,7 @@ use cluster_pb::types::v1::Service;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 
 use crate::filters::Filters;
+use crate::route_table;
 use crate::spec::{self, Known};
 use crate::{lenient, route};
 
@@ -11,7 +12,7 @@ use crate::{lenient, route};
 pub fn request(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok((_, path)) = route::version(text) {
-        route::find(route::all(), &http::Method::GET, path);
+        route::find(route_table::all(), &http::Method::GET, path);
     }
     drop(Filters::parse(Some(text), &["label"]));
 

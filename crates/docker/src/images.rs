@@ -2,7 +2,7 @@
 //!
 //! Workers report names, digests, sizes and settings; an image's layers and age are not known here.
 
-mod configs;
+pub mod configs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,6 @@ use crate::mirror::Objects;
 use crate::reply::{self, Reply};
 use crate::route::routes;
 use crate::system::go_arch;
-
-pub use configs::ImageConfigs;
 
 routes! {
     GET "/images/json" Discover => list;

@@ -31,11 +31,15 @@ mod registry;
 mod reply;
 mod retry;
 mod route;
+mod route_table;
 mod server;
 mod services;
+mod shared;
 mod spec;
 mod system;
 mod tasks;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod time;
 mod unsupported;
 mod volumes;

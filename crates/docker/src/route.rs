@@ -30,31 +30,10 @@ macro_rules! routes {
 }
 pub(crate) use routes;
 
-const ALL: &[&[Route]] = &[
-    crate::containers::ROUTES,
-    crate::events::ROUTES,
-    crate::exec::ROUTES,
-    crate::files::ROUTES,
-    crate::images::ROUTES,
-    crate::logs::ROUTES,
-    crate::networks::ROUTES,
-    crate::nodes::ROUTES,
-    crate::registry::ROUTES,
-    crate::services::ROUTES,
-    crate::system::ROUTES,
-    crate::tasks::ROUTES,
-    crate::unsupported::ROUTES,
-    crate::volumes::ROUTES,
-];
-
 /// The minor number of API 1: what we report, and the shape of all answers.
 pub const VERSION: u32 = 51;
 /// Some programs pin it.
 pub const OLDEST_VERSION: u32 = 24;
-
-pub fn all() -> impl Iterator<Item = &'static Route> {
-    ALL.iter().copied().flatten()
-}
 
 /// Takes the optional `/v1.N` off a path.
 pub fn version(path: &str) -> Result<(u32, &str), Error> {
@@ -101,8 +80,6 @@ fn name_in<'a>(pattern: &str, path: &'a str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     async fn nothing(_: Call) -> Result<Reply, Error> {
@@ -132,13 +109,5 @@ mod tests {
         assert_eq!(version("/v1.24/info"), Ok((24, "/info")));
         assert_eq!(version("/v1.99/info"), Ok((99, "/info")));
         assert!(version("/v1.23/info").unwrap_err().message.contains("too old"));
-    }
-
-    #[test]
-    fn no_route_is_there_twice() {
-        let mut seen = BTreeSet::new();
-        for route in all() {
-            assert!(seen.insert((route.method.as_str(), route.path)), "{}", route.path);
-        }
     }
 }

@@ -13,16 +13,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::access::{Answer, Rights, Visit};
 use crate::call::Call;
-use crate::containers::Meters;
 use crate::control::Control;
 use crate::error::Error;
-use crate::exec::Execs;
-use crate::images::ImageConfigs;
 use crate::lists::Lists;
 use crate::mirror::Mirror;
 use crate::quotes;
 use crate::reply::{self, Reply};
 use crate::route::{self, Route};
+use crate::route_table;
+use crate::shared::Shared;
 
 /// Until the head of a task's next request is complete. More than the period of programs that poll.
 const TASK_IDLE_MAX: Duration = Duration::from_secs(120);
@@ -36,14 +35,6 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Connection for T {}
 /// One for a process: all connections share its copy of the cluster.
 #[derive(Clone)]
 pub struct Engine(Arc<Shared>);
-
-pub struct Shared {
-    pub mirror: Mirror,
-    pub lists: Lists,
-    pub image_configs: ImageConfigs,
-    pub execs: Execs,
-    pub meters: Meters,
-}
 
 /// Who is at the other end of a connection.
 #[derive(Clone)]
@@ -105,7 +96,7 @@ async fn answer(
     request: Request<Incoming>,
 ) -> Result<Reply, Error> {
     let (version, path) = route::version(request.uri().path())?;
-    let (route, name) = route::find(route::all(), request.method(), path)
+    let (route, name) = route::find(route_table::all(), request.method(), path)
         .ok_or_else(|| Error::new(StatusCode::NOT_FOUND, "page not found"))?;
     let call = Call { engine, control, rights: Rights::OF_USERS, version, name, request };
     let Some(visit) = visit else { return (route.handler)(call).await };

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use cluster_compose::stack::{self, Surroundings, routing_problem, traefik_rule};
-use cluster_compose::values::route::{route, written};
 use cluster_compose::{Outside, Source, load};
+use cluster_values::route::{route, written};
 
 /// What is printed reads the same.
 pub fn flag(data: &[u8]) {

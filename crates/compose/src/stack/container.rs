@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use cluster_model::spec::OPEN_STDIN_LABEL;
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::{bytes, pids};
+use cluster_values::container::{LogOption, capability, host, log_option, signal, tmpfs, ulimit};
+use cluster_values::duration::milliseconds;
+use cluster_values::words::words;
+use cluster_values::{digits, template};
 
 use super::Notice;
 use super::part::{Part, unknown};
-use crate::values::amount::{bytes, pids};
-use crate::values::container::{LogOption, capability, host, log_option, signal, tmpfs, ulimit};
-use crate::values::duration::milliseconds;
-use crate::values::words::words;
-use crate::values::{digits, template};
 use crate::{Problem, Value};
 
 type ReadOption = fn(&Part<'_>, &mut pb::ContainerOptions) -> Result<(), Problem>;

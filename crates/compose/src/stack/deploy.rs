@@ -4,15 +4,15 @@ use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::restart_policy::Condition;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_pb::types::v1::update_policy::{FailureAction, Order};
+use cluster_values::amount::{bytes, count, cpus, pids, ratio, replicas};
+use cluster_values::constraint::constraint;
+use cluster_values::digits;
+use cluster_values::duration::milliseconds;
+use cluster_values::placement::preference;
 
 use super::StackService;
 use super::part::{Part, unknown};
 use crate::Problem;
-use crate::values::amount::{bytes, count, cpus, pids, ratio, replicas};
-use crate::values::constraint::constraint;
-use crate::values::digits;
-use crate::values::duration::milliseconds;
-use crate::values::placement::preference;
 
 const KEYS: [&str; 9] = [
     "mode",
@@ -229,7 +229,7 @@ fn rollout(part: &Part<'_>) -> Result<pb::UpdatePolicy, Problem> {
     let mut policy = pb::UpdatePolicy::default();
     for (key, part) in part.entries()? {
         match key {
-            "parallelism" => policy.parallelism = part.parse(crate::values::amount::share)?,
+            "parallelism" => policy.parallelism = part.parse(cluster_values::amount::share)?,
             "delay" => policy.delay_ms = part.parse(milliseconds)?,
             "monitor" => policy.monitor_ms = Some(part.parse(milliseconds)?),
             "max_failure_ratio" => policy.max_failure_ratio_ppm = part.parse(ratio)?,

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use cluster_pb::types::v1 as pb;
+use cluster_values::environment::{key_of, put};
+use cluster_values::template;
 
 use super::Notice;
 use super::beside::Beside;
 use super::objects::Objects;
 use super::part::Part;
-use crate::values::environment::{key_of, put};
-use crate::values::template;
 use crate::{Meaning, Problem, SourcePlace, Unset, Value, meaning, read_env_file};
 
 /// Reads `env_file` as Compose does: quotes are removed and variables are substituted, including those of the service's

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use cluster_values::digits;
+
 use super::Notice;
 use super::part::Part;
-use crate::values::digits;
 use crate::{Problem, Value};
 
 /// The kind of device in the CDI file that NVIDIA's tools write.

@@ -2,10 +2,10 @@
 
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::probe::{Check, Exec};
+use cluster_values::duration::milliseconds;
+use cluster_values::probe::retries;
 
 use super::part::{Part, unknown};
-use crate::values::duration::milliseconds;
-use crate::values::probe::retries;
 use crate::{Problem, Value};
 
 const KEYS: [&str; 7] =

@@ -7,14 +7,15 @@ use std::collections::BTreeMap;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
+use cluster_values::amount::bytes;
+use cluster_values::mount::{DOCKER_SOCKETS, slug};
 
 use self::local::LocalMount;
 use super::beside::is_file;
-use super::objects::{Objects, slug};
+use super::objects::Objects;
 use super::part::{Part, unknown};
 use super::{Notice, secrets};
 use crate::Problem;
-use crate::values::amount::bytes;
 
 const KEYS: [&str; 9] =
     ["type", "source", "target", "read_only", "bind", "volume", "tmpfs", "image", "consistency"];
@@ -36,8 +37,6 @@ const OF_MACHINES: [&str; 9] = [
     "/sys",
     "/var/run/docker.sock",
 ];
-/// Where Docker listens on a machine.
-pub const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 /// One entry of `volumes`, as it is written.
 struct Entry<'a> {

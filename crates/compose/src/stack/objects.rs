@@ -10,12 +10,13 @@ use cluster_model::secrets::FileKind;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_pb::types::v1 as pb;
+use cluster_values::mount::slug;
+use cluster_values::protection::ProtectionChange;
 
 use super::beside::{self, Beside, Sent};
 use super::folders::{DataFolder, Folders};
 use super::part::{Part, unknown};
 use super::{External, ExternalKind, LABEL, Notice, StoredFile, Surroundings, deployed};
-use crate::values::protection::ProtectionChange;
 use crate::{Node, Problem};
 
 /// The longest name that the cluster takes.
@@ -378,15 +379,4 @@ fn of_some_length(mut content: Vec<u8>) -> Vec<u8> {
         content.push(b'\n');
     }
     content
-}
-
-/// A path as a part of a name.
-pub fn slug(path: &str) -> String {
-    let good = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
-    let path = path.trim_start_matches(['.', '/', '~']);
-    let slug: String = path.chars().map(good).collect();
-    match slug.trim_matches(['-', '.', '_']) {
-        "" => "files".to_owned(),
-        slug => slug.to_owned(),
-    }
 }

@@ -3,13 +3,13 @@
 use cluster_model::ingress::{PORTS, Tls};
 use cluster_model::validate;
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::{Replicas, per_replica, replicas_or_range};
+use cluster_values::route::{is_key, name, route};
 use cluster_wire::ingress::{route_from_pb, routing_from_pb};
 use cluster_wire::spec::service_spec_from_pb;
 
 use super::part::Part;
 use super::{Notice, StackService};
-use crate::values::amount::{Replicas, per_replica, replicas_or_range};
-use crate::values::route::{is_key, name, route};
 use crate::{Problem, Value};
 
 pub const ROUTES: &str = "x-routes";

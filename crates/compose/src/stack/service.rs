@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use cluster_model::secrets::FileKind;
 use cluster_model::spec::options::HOST_NETWORK;
 use cluster_pb::types::v1 as pb;
+use cluster_values::port::publish;
 
 use super::objects::Objects;
 use super::part::{Part, unknown};
@@ -13,7 +14,6 @@ use super::{
     health, keys, mounts, networks, secrets,
 };
 use crate::Problem;
-use crate::values::port::publish;
 
 /// Addresses at which a machine reaches only itself, beside 127.0.0.0/8. The last is the host as Docker's containers
 /// see it.
@@ -162,7 +162,7 @@ fn replace_empty_entrypoint(
 /// `scale`, `restart` and `deploy`, of which the last has priority.
 fn read_deployment(part: &Part<'_>, member: &mut StackService) -> Result<(), Problem> {
     if let Some(scale) = part.get("scale") {
-        member.spec.replicas = scale.parse(crate::values::amount::replicas)?;
+        member.spec.replicas = scale.parse(cluster_values::amount::replicas)?;
         member.has_replicas = true;
     }
     if let Some(restart) = part.get("restart").filter(|_| !has_policy(part)) {
@@ -392,6 +392,6 @@ fn platform(part: &Part<'_>) -> Result<Vec<String>, Problem> {
     if let Some(arch) = parts.next() {
         constraints.push(format!("node.platform.arch=={arch}"));
     }
-    let checked = constraints.iter().map(|text| crate::values::constraint::constraint(text));
+    let checked = constraints.iter().map(|text| cluster_values::constraint::constraint(text));
     checked.collect::<Result<_, _>>().map_err(|problem| part.refuse(problem))
 }

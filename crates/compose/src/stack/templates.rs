@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use cluster_model::secrets::FileKind;
 use cluster_model::secrets::template::{self, Named};
 use cluster_pb::types::v1 as pb;
+use cluster_values::secrets::kind_number;
 
 use super::{StackService, StoredFile};
 use crate::Problem;
-use crate::values::secrets::kind_number;
 
 /// Puts the cluster's names into the templates of the file.
 pub fn name_files(files: &mut [StoredFile], members: &[StackService]) -> Result<(), Problem> {

@@ -19,13 +19,13 @@ pub mod rule;
 mod unsupported;
 
 use cluster_pb::types::v1 as pb;
+use cluster_values::route::written;
 
 use self::labels::Labelled;
 use self::proxy::{Proxy, is_traefik, uses_host_network};
 use super::part::Part;
 use super::routes::Share;
 use super::{LABEL, Notice, Stack, StackService, Surroundings, deployed};
-use crate::values::route::written;
 
 const CHOICE: &str = "x-own-traefik";
 

@@ -1,25 +1,22 @@
 //! `import docker [APPLICATION]`
 
-mod back;
-mod checks;
-mod docker;
-mod errands;
-mod files;
-mod go;
+mod frontend;
 pub mod helper;
-mod images;
-mod moving;
 mod report;
-mod volumes;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Subcommand;
 use cluster_client::Error;
 use cluster_import::engine::Host;
+use cluster_import::procedure::{self, Options};
+use cluster_values::duration::duration;
 
+use self::frontend::CliFrontend;
 use crate::invocation::Invocation;
 use crate::output::Format;
+use crate::signals::Signals;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
@@ -52,7 +49,7 @@ pub struct Args {
     overwrite_changes: bool,
 
     #[command(flatten)]
-    moving: moving::Flags,
+    moving: Flags,
 
     /// Folder for the Compose files and the state of moves
     #[arg(long, value_name = "DIR", default_value = "import")]
@@ -67,6 +64,28 @@ pub struct Args {
     output: Format,
 }
 
+#[derive(Debug, clap::Args)]
+struct Flags {
+    /// With --go: the machine whose data a volume gets, if several have some; `none`: nothing is copied
+    #[arg(long, value_name = "VOLUME=NODE", requires = "go", conflicts_with = "back", value_parser = choice)]
+    data_from: Vec<(String, String)>,
+
+    /// With --go: use the secret, config or volume of this name that the cluster has, instead of Docker's
+    #[arg(long, value_name = "NAME", requires = "go", conflicts_with = "back")]
+    use_existing: Vec<String>,
+
+    /// With --go or --back: give up when a task makes no progress for this long
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
+    wait_timeout: Duration,
+}
+
+fn choice(text: &str) -> Result<(String, String), String> {
+    let parted =
+        text.split_once('=').filter(|(volume, node)| !volume.is_empty() && !node.is_empty());
+    let (volume, node) = parted.ok_or("write VOLUME=NODE, such as shop_data=worker-1")?;
+    Ok((volume.to_owned(), node.to_owned()))
+}
+
 impl Args {
     fn host(&self) -> Result<Host, Error> {
         Ok(Host::chosen(self.host.as_deref(), |name| std::env::var(name).ok())?)
@@ -76,7 +95,22 @@ impl Args {
 pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> {
     let Verb::Docker(args) = verb;
     match &args.application {
-        Some(name) if args.go || args.back => Box::pin(moving::run(name, args, invocation)).await,
+        Some(name) if args.go || args.back => Box::pin(run_move(name, args, invocation)).await,
         _ => report::run(args, invocation).await,
     }
+}
+
+async fn run_move(name: &str, args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
+    let options = Options {
+        go: args.go,
+        keep_old_data: args.keep_old_data,
+        overwrite_changes: args.overwrite_changes,
+        data_from: args.moving.data_from.clone(),
+        use_existing: args.moving.use_existing.clone(),
+        wait_timeout: args.moving.wait_timeout,
+        dir: args.dir.clone(),
+        host: args.host.clone(),
+    };
+    let signal = async { Ok(Signals::listen()?.next().await.as_raw_value()) };
+    procedure::run(name, &options, &mut CliFrontend { args, invocation }, signal).await
 }

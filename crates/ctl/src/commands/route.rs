@@ -8,8 +8,8 @@ mod rotate;
 
 use clap::Subcommand;
 use cluster_client::Error;
-use cluster_compose::values::route::host;
 use cluster_pb::control::v1::{GetRouteCaRequest, PauseHostRequest, RetryRouteCertificateRequest};
+use cluster_values::route::host;
 
 use super::service::logs;
 use crate::invocation::Invocation;

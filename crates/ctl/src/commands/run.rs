@@ -6,8 +6,6 @@ use std::path::PathBuf;
 
 use cluster_client::{Client, Error, Exit};
 use cluster_compose::stack::LABEL;
-use cluster_compose::values::mount::mount;
-use cluster_compose::values::words::{Words, words};
 use cluster_model::spec::ATTENDED_LABEL;
 use cluster_pb::control::v1::{
     CreateServiceRequest, ExecStart, RemoveServiceRequest, WatchServiceRequest,
@@ -15,6 +13,8 @@ use cluster_pb::control::v1::{
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::restart_policy::Condition;
 use cluster_pb::types::v1::service_spec::Mode;
+use cluster_values::mount::mount;
+use cluster_values::words::{Words, words};
 use cluster_wire::Code;
 
 use super::exec;

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use cluster_client::Error;
-use cluster_compose::values::label::{Label, label};
-use cluster_compose::values::secrets::{kind_number, version};
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{
     CreateFileRequest, ListFilesRequest, ReadConfigRequest, RemoveFileRequest, StoredFile,
     UpdateFileRequest,
 };
+use cluster_values::label::{Label, label};
+use cluster_values::secrets::{kind_number, version};
 use serde::Serialize;
 
 use super::service::DryRun;

@@ -15,6 +15,7 @@ pub mod protection;
 pub mod queue;
 mod rm;
 mod routes;
+mod share_index;
 mod short_names;
 mod show;
 mod teardown;

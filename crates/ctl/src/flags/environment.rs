@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use cluster_client::Error;
-use cluster_compose::values::environment::{check_key, file, put};
 use cluster_input::quote::shown;
 use cluster_model::validate::ENVIRONMENT_BYTES_MAX;
+use cluster_values::environment::{check_key, file, put};
 
 /// Returns a whole environment as `KEY=VALUE`, files first; a repeated key replaces the earlier. Warnings go into
 /// `doubts`.

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::Answer::{Statistics, Stream, Whole};
 use super::*;
+use crate::route_table;
 use crate::{reply, route};
 
 /// A manager that learns of changes when it catches up.
@@ -151,7 +152,7 @@ fn every_route_has_the_scope_that_was_decided() {
             |other: &route::Route| (&other.method, other.path) == (&route.method, route.path);
         crate::unsupported::ROUTES.iter().any(is_it)
     };
-    let wrong = route::all().filter(|route| !refuses(route)).filter(|route| {
+    let wrong = route_table::all().filter(|route| !refuses(route)).filter(|route| {
         let decided = match route.path {
             _ if ![Method::GET, Method::HEAD].contains(&route.method) => Scope::Manage,
             path if DISCOVER.contains(&path) => Scope::Discover,

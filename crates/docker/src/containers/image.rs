@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use cluster_compose::stack::exposed_ports;
 use cluster_pb::control::v1::ImageConfig;
+use cluster_values::stack::exposed_ports;
 
 use super::{Container, protocol};
 

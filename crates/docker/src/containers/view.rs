@@ -281,9 +281,9 @@ fn roughly(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster_compose::stack::EXPOSE_LABEL;
     use cluster_pb::control::v1::ImageConfig;
     use cluster_pb::types::v1::{self as pb, Task};
+    use cluster_values::stack::EXPOSE_LABEL;
 
     use super::*;
     use crate::access::Scope;

@@ -19,7 +19,7 @@ use crate::ids;
 use crate::lists::Lists;
 use crate::mirror::Objects;
 use crate::retry::Retries;
-use crate::server::Shared;
+use crate::shared::Shared;
 
 /// Kinds whose objects are in the copy of the cluster, which tells of their changes from its index on.
 const COPIED: [&str; 3] = ["service", "rollout", "node"];

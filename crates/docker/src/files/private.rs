@@ -2,9 +2,9 @@
 //!
 //! Before 0.4.0, `stack deploy` stored all files of a writable bind mount as configs, and deployed stacks keep them.
 
-use cluster_compose::stack::LABEL;
 use cluster_pb::control::v1::StoredFile;
 use cluster_pb::types::v1::{FileKind, FileUse, Service};
+use cluster_values::stack::LABEL;
 
 use crate::mirror::Objects;
 

@@ -11,7 +11,7 @@ use futures::{StreamExt, stream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::containers::Container;
+use crate::containers::container::Container;
 use crate::control::Control;
 use crate::mirror::Objects;
 

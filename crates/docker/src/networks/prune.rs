@@ -1,7 +1,7 @@
 //! `POST /networks/prune`: removes the networks that no service and no task is in.
 
-use cluster_compose::values::duration::milliseconds;
 use cluster_pb::control::v1 as pb;
+use cluster_values::duration::milliseconds;
 use cluster_wire::Code;
 use jiff::Timestamp;
 use serde_json::json;

@@ -1,6 +1,6 @@
 //! Warnings about a service that was written successfully, but does not behave as it would in a swarm.
 
-use cluster_compose::values::constraint::ON_MANAGERS;
+use cluster_values::constraint::ON_MANAGERS;
 
 use crate::call::Call;
 use crate::nodes::has_manager_beside;

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use cluster_compose::values::environment::key_of;
 use cluster_input::image_name;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::types::v1 as pb;
+use cluster_values::environment::key_of;
 
 macro_rules! take_changed {
     ($own:expr, $base:expr, $new:expr; $($field:ident),*) => {

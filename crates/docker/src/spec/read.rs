@@ -4,7 +4,6 @@
 mod container;
 mod mounts;
 
-use cluster_compose::values::container::{LogOption, log_option};
 use cluster_input::quote::shown;
 use cluster_model::constraint::Constraint;
 use cluster_model::spec::options::{HOST_NETWORK, NO_NETWORK};
@@ -13,6 +12,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::restart_policy::Condition;
 use cluster_pb::types::v1::service_spec::Mode as OurMode;
 use cluster_pb::types::v1::update_policy::{FailureAction, Order};
+use cluster_values::container::{LogOption, log_option};
 
 use super::Known;
 use super::show::default_update_config;

@@ -33,19 +33,33 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cluster-lab", &[]),
     ("cluster-demo-image", &[]),
     // The users' side: Compose files in, specs out; connections to managers.
-    ("cluster-compose", &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire"]),
+    ("cluster-values", &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire"]),
+    (
+        "cluster-compose",
+        &["cluster-input", "cluster-model", "cluster-pb", "cluster-values", "cluster-wire"],
+    ),
     (
         "cluster-client",
         &["cluster-input", "cluster-model", "cluster-pb", "cluster-wire", "cluster-identity"],
     ),
-    ("cluster-import", &["cluster-client", "cluster-compose", "cluster-input", "cluster-pb"]),
     // Docker's API over ours, for `clusterctl` and for managers.
     (
         "cluster-docker",
-        &["cluster-compose", "cluster-input", "cluster-model", "cluster-pb", "cluster-wire"],
+        &["cluster-input", "cluster-model", "cluster-pb", "cluster-values", "cluster-wire"],
     ),
-    // What runs on Docker in, Compose files and plans of moves out.
-    ("cluster-import", &["cluster-client", "cluster-compose", "cluster-input", "cluster-pb"]),
+    // What runs on Docker in, Compose files out; moving it into a cluster and back.
+    (
+        "cluster-import",
+        &[
+            "cluster-client",
+            "cluster-compose",
+            "cluster-input",
+            "cluster-model",
+            "cluster-pb",
+            "cluster-values",
+            "cluster-wire",
+        ],
+    ),
     // Putting a daemon on a machine: checks of the machine, settings, systemd.
     (
         "cluster-setup",
@@ -61,6 +75,21 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     // The replicated log of the managers, and what runs on it.
     ("cluster-raft", &["cluster-model", "cluster-archive", "cluster-pb", "cluster-daemon"]),
+    // The volumes of one node, without its tasks and its session.
+    (
+        "cluster-volume",
+        &[
+            "cluster-model",
+            "cluster-pb",
+            "cluster-wire",
+            "cluster-identity",
+            "cluster-daemon",
+            "cluster-image",
+            "cluster-restic",
+            "cluster-runtime",
+            "cluster-network",
+        ],
+    ),
     // Programs, on top and never on each other.
     (
         "cluster-manager",
@@ -95,6 +124,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-runtime",
             "cluster-scrape",
             "cluster-network",
+            "cluster-volume",
         ],
     ),
     (
@@ -110,6 +140,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-setup",
             "cluster-input",
             "cluster-copy",
+            "cluster-values",
             "cluster-compose",
             "cluster-import",
             "cluster-client",

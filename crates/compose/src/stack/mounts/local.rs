@@ -6,6 +6,7 @@ use std::path::Path;
 use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
+use cluster_values::secrets::kind_number;
 
 use crate::Problem;
 use crate::stack::Notice;
@@ -13,7 +14,6 @@ use crate::stack::beside::{Beside, Sent, is_file, is_private};
 use crate::stack::folders::{DataFolder, hidden_below, reads_alone, volume_of};
 use crate::stack::objects::Objects;
 use crate::stack::part::Part;
-use crate::values::secrets::kind_number;
 
 /// Folders with a user's keys to other machines: they are never sent to a cluster.
 const PRIVATE_KEYS: [&str; 7] =

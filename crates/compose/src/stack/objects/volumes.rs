@@ -2,14 +2,14 @@
 
 use cluster_model::validate::{self, VOLUME_SIZE_MIN};
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::bytes;
+use cluster_values::protection::{KEYS, ProtectionChange};
 use cluster_wire::spec::volume_spec_from_pb;
 
 use super::Objects;
 use crate::Problem;
 use crate::stack::part::{Part, unknown};
 use crate::stack::{ExternalKind, Notice};
-use crate::values::amount::bytes;
-use crate::values::protection::{KEYS, ProtectionChange};
 
 impl Objects<'_> {
     /// The name of a volume, and the spec to create it with if it does not exist.

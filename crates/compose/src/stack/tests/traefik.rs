@@ -3,8 +3,9 @@
 mod guards;
 mod own;
 
+use cluster_values::route::written;
+
 use super::*;
-use crate::values::route::written;
 
 const HASH: &str = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/";
 

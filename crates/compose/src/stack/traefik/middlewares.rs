@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use cluster_input::quote::shown;
 use cluster_pb::types::v1 as pb;
+use cluster_values::digits;
+use cluster_values::route::range;
 
 use super::labels::{Label, Labelled, local_name, pairs};
 use crate::stack::Notice;
-use crate::values::digits;
-use crate::values::route::range;
 
 /// Of one router, with those in chains, which may name each other.
 const MIDDLEWARES_MAX: usize = 64;

@@ -2,6 +2,7 @@
 
 use cluster_input::quote::shown;
 use cluster_pb::types::v1 as pb;
+use cluster_values::{digits, route};
 
 use super::labels::{Label, Labelled, local_name, pairs};
 use super::middlewares::Effect;
@@ -9,7 +10,6 @@ use super::proxy::{EntryPoint, Proxy, is_traefik};
 use super::rule::{self, Alternative};
 use crate::stack::Notice;
 use crate::stack::routes::{self, ROUTES};
-use crate::values::{digits, route};
 
 /// What people call the entry points at ports 80 and 443. One with another name may be a private port.
 const PLAIN_NAMES: [&str; 5] = ["web", "http", "insecure", "web-insecure", "webinsecure"];

@@ -1,8 +1,7 @@
 //! A router's rule, in the syntax of Traefik 2 and 3, as the hosts and paths that it can match.
 
 use cluster_input::quote::shown;
-
-use crate::values::route::tidy_host;
+use cluster_values::route::tidy_host;
 
 const BYTES_MAX: usize = 16 << 10;
 const DEPTH_MAX: usize = 16;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use clap::ArgGroup;
 use cluster_client::Error;
-use cluster_compose::values::duration::{duration, or_off};
 use cluster_pb::control::v1::{GetClusterRequest, UpdateClusterRequest, UpdateSecurityRequest};
+use cluster_values::duration::{duration, or_off};
 
 use self::data::Data;
 use self::ingress::Ingress;

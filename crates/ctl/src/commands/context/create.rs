@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cluster_client::Error;
-use cluster_compose::values::duration::duration;
 use cluster_identity::{Context, Identity, KeyAndCsr};
 use cluster_pb::control::v1::CreateUserRequest;
+use cluster_values::duration::duration;
 
 use crate::invocation::Invocation;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use cluster_client::Error;
-use cluster_compose::values::duration::duration;
 use cluster_lab::{Direction, Lab, Link};
+use cluster_values::duration::duration;
 
 use super::fault::Way;
 use super::{Which, explain};

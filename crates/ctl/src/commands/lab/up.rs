@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use cluster_client::Error;
-use cluster_compose::values::amount::bytes;
-use cluster_compose::values::duration::{duration, milliseconds};
-use cluster_compose::values::port::port;
 use cluster_lab::{IpFamily, Lab, LabOptions, NodeState, Role, Wiring};
+use cluster_values::amount::bytes;
+use cluster_values::duration::{duration, milliseconds};
+use cluster_values::port::port;
 
 use super::{DEFAULT_NAME, context, explain, load_image, start, status};
 use crate::invocation::Invocation;

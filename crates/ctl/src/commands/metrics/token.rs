@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use cluster_client::{Client, Error};
-use cluster_compose::values::duration::duration;
 use cluster_identity::scraping::{digest, new_token};
 use cluster_pb::control::v1::update_scraping_request::Change;
 use cluster_pb::control::v1::{
     GetScrapingRequest, GetScrapingResponse, MetricsToken, NewMetricsToken, RevokeMetricsTokens,
     UpdateScrapingRequest,
 };
+use cluster_values::duration::duration;
 
 use crate::invocation::Invocation;
 use crate::text;

@@ -1,8 +1,8 @@
 //! `network create NETWORK`
 
 use cluster_client::Error;
-use cluster_compose::values::label::{Label, label};
 use cluster_pb::control::v1::CreateNetworkRequest;
+use cluster_values::label::{Label, label};
 
 use crate::commands::service::registry::warn;
 use crate::flags::switch;

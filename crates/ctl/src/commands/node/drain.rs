@@ -4,13 +4,13 @@
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
-use cluster_compose::values::duration::milliseconds;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{
     ForecastRequest, ForecastResponse, GetNodeRequest, ListVolumesRequest, UpdateNodeRequest,
     Volume, VolumePart,
 };
 use cluster_pb::types::v1 as pb;
+use cluster_values::duration::milliseconds;
 
 use super::require_worker;
 use crate::commands::service::{DryRun, show_forecast};

@@ -2,8 +2,8 @@
 
 use clap::ValueEnum;
 use cluster_client::Error;
-use cluster_compose::values::label::{Label, label};
 use cluster_pb::control::v1::{GetNodeRequest, UpdateNodeRequest};
+use cluster_values::label::{Label, label};
 
 use super::require_worker;
 use crate::invocation::Invocation;

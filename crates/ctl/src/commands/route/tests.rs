@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use cluster_compose::values::route::route;
 use cluster_pb::control::v1::*;
+use cluster_values::route::route;
 
 use crate::testing::fake::Script;
 use crate::testing::run;

@@ -1,12 +1,12 @@
 //! `secret|config update --dry-run`: the services that would be updated, as the managers plan it.
 
 use cluster_client::Error;
-use cluster_compose::values::secrets::kind_number;
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::UpdateServiceRequest;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1::Service;
 use cluster_pb::types::v1::service_spec::Mode;
+use cluster_values::secrets::kind_number;
 
 use super::UpdateArgs;
 use crate::commands::service::dry_run;

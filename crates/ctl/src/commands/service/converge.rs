@@ -9,11 +9,11 @@ mod ports;
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
-use cluster_compose::values::duration::duration;
 use cluster_pb::control::v1::{
     GetServiceRequest, ListTasksRequest, WatchServiceRequest, WatchServiceResponse,
 };
 use cluster_pb::types::v1 as pb;
+use cluster_values::duration::duration;
 use cluster_wire::Code;
 use tonic::Streaming;
 

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use cluster_client::Error;
-use cluster_compose::values::constraint::constraint;
-use cluster_compose::values::label::{Label, label};
-use cluster_compose::values::mount::mount;
-use cluster_compose::values::placement::{affinity, anti_affinity, generic, preference};
-use cluster_compose::values::port::{Published, publish};
 use cluster_pb::control::v1::CreateServiceRequest;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode as Wire;
+use cluster_values::constraint::constraint;
+use cluster_values::label::{Label, label};
+use cluster_values::mount::mount;
+use cluster_values::placement::{affinity, anti_affinity, generic, preference};
+use cluster_values::port::{Published, publish};
 
 use super::converge::{self, Goal, Patience};
 use super::dry_run::{self, DryRun, Plan};

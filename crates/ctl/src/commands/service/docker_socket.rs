@@ -62,7 +62,7 @@ pub fn doubts(before: &pb::ServiceSpec, spec: &pb::ServiceSpec) -> Vec<String> {
         let mut mounts = container(spec).into_iter().flat_map(|container| &container.mounts);
         mounts.any(|mount| {
             mount.kind() == pb::mount::Kind::Bind
-                && cluster_compose::stack::DOCKER_SOCKETS.contains(&mount.source.as_str())
+                && cluster_values::mount::DOCKER_SOCKETS.contains(&mount.source.as_str())
         })
     };
     let manages_in_vain = |spec: &pb::ServiceSpec| {

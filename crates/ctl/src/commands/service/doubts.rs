@@ -1,9 +1,9 @@
 //! Warnings about probable mistakes, which are never refused.
 
-use cluster_compose::values::environment::key_of;
-use cluster_compose::values::template;
 use cluster_input::quote::{one_line, shortened};
 use cluster_pb::types::v1 as pb;
+use cluster_values::environment::key_of;
+use cluster_values::template;
 
 use crate::invocation::Invocation;
 

@@ -9,11 +9,11 @@ use cluster_client::view::{
     AffinityView, DisconnectView, HealthView, MountView, ProbeView, ResourcesView, RestartView,
     RolloutView, RunView, ScheduleView, ServiceView, UpdateView,
 };
-use cluster_compose::values::route::written;
 use cluster_input::quote::one_line;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::GetServiceRequest;
 use cluster_pb::types::v1 as pb;
+use cluster_values::route::written;
 
 use super::docker_socket;
 use super::ls::{ports, replicas};

@@ -10,12 +10,12 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
-use cluster_compose::values::amount::{Tail, tail};
-use cluster_compose::values::moment::Moment;
 use cluster_docker::Printed;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::control::v1::{LogLine, LogsRequest, LogsResponse};
+use cluster_values::amount::{Tail, tail};
+use cluster_values::moment::Moment;
 use cluster_wire::Code;
 use tonic::Streaming;
 

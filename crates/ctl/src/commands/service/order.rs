@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cluster_compose::values::environment::key_of;
 use cluster_pb::types::v1 as pb;
+use cluster_values::environment::key_of;
 
 /// Puts the lists of `spec` into the order that they have in `before`. Left alone are those where the first counts:
 /// arguments, name servers, wishes to spread, and networks, of which the first gives the main address.

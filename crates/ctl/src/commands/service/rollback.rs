@@ -3,8 +3,8 @@
 mod with_data;
 
 use cluster_client::Error;
-use cluster_compose::values::digits;
 use cluster_pb::control::v1::RollBackServiceRequest;
+use cluster_values::digits;
 
 use super::converge::{self, Goal, Patience};
 use super::version::Expected;

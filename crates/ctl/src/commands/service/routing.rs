@@ -1,10 +1,10 @@
 //! Routes and scaling by requests, which stand beside a service's spec: their flags, and how two of them differ.
 
 use cluster_client::Error;
-use cluster_compose::values::amount::Replicas;
-use cluster_compose::values::route::{name, place, route, written};
 use cluster_input::quote::shortened;
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::Replicas;
+use cluster_values::route::{name, place, route, written};
 use serde::Serialize;
 
 #[derive(Clone, Debug, clap::Args)]

@@ -4,9 +4,9 @@ pub mod empty;
 
 use cluster_client::view::task_name;
 use cluster_client::{Client, Error};
-use cluster_compose::values::amount::replicas;
 use cluster_pb::control::v1::UpdateServiceRequest;
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::replicas;
 
 use super::converge::{self, Goal, Patience};
 use super::settings::is_global;

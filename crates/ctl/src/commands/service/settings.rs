@@ -8,12 +8,12 @@ mod restart;
 mod rollout;
 
 use cluster_client::Error;
-use cluster_compose::values::amount::{Replicas, bytes, cpus, per_replica, replicas_or_range};
-use cluster_compose::values::container::signal;
-use cluster_compose::values::duration::milliseconds;
-use cluster_compose::values::template::hostname;
-use cluster_compose::values::words::{Words, words};
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::{Replicas, bytes, cpus, per_replica, replicas_or_range};
+use cluster_values::container::signal;
+use cluster_values::duration::milliseconds;
+use cluster_values::template::hostname;
+use cluster_values::words::{Words, words};
 
 use super::docker_socket::Grant;
 use crate::flags::switch;

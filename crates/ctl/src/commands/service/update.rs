@@ -6,13 +6,13 @@ mod lists;
 use std::path::PathBuf;
 
 use cluster_client::Error;
-use cluster_compose::values::secrets::kind_number;
-use cluster_compose::values::words::{Words, words};
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{FileData, UpdateServiceRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
+use cluster_values::secrets::kind_number;
+use cluster_values::words::{Words, words};
 
 use super::converge::{self, Goal, Patience};
 use super::dry_run::{self, DryRun, Plan};

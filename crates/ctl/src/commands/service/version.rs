@@ -1,8 +1,8 @@
 //! `--expect-version N`: a change is made only to the version that somebody looked at.
 
 use cluster_client::Error;
-use cluster_compose::values::digits;
 use cluster_pb::types::v1 as pb;
+use cluster_values::digits;
 use cluster_wire::Code;
 
 #[derive(Clone, Debug, clap::Args)]

@@ -8,12 +8,12 @@ use cluster_compose::stack::{
     COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, EXPOSE_LABEL, ExternalKind, Stack, StackService,
     StoredFile,
 };
-use cluster_compose::values::port::written;
-use cluster_compose::values::secrets::kind_number;
 use cluster_model::secrets::FileKind;
 use cluster_model::validate;
 use cluster_pb::control::v1::Volume;
 use cluster_pb::types::v1 as pb;
+use cluster_values::port::written;
+use cluster_values::secrets::kind_number;
 
 use super::outcome::has_ended;
 use super::present::{Present, name_of, stack_of};

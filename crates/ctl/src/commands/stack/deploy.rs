@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 
 use cluster_client::{Client, Error};
 use cluster_compose::stack::{LABEL, Resolve, Stack, StackService, StoredFile};
-use cluster_compose::values::secrets::kind_number;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
+use cluster_values::secrets::kind_number;
 use cluster_wire::Code;
 
 use self::steps::{Deploy, is_unknown};

@@ -1,13 +1,19 @@
 //! What `import docker` needs of stacks: the checks of a deploy by themselves, the deploy, and its removal.
 
+use async_trait::async_trait;
 use clap::Parser;
 use cluster_client::{Client, Error};
-use cluster_compose::stack::Stack;
+use cluster_compose::stack::{self, ExternalKind, Stack};
+use cluster_import::moving::LABEL;
+use cluster_import::procedure::ClusterView;
+use cluster_model::secrets::FileKind;
+use cluster_pb::control::v1::{StoredFile, Volume};
+use cluster_pb::types::v1::Service;
 
 use super::compare::{admit, place_by_role};
-use super::files::{Files, Project, refuse_missing};
+use super::files::{Files, refuse_missing};
+pub use super::present::Present;
 use super::present::is_of;
-pub use super::present::{Present, name_of};
 use super::{forecast, queue};
 use crate::commands::service::dry_run;
 use crate::invocation::Invocation;
@@ -26,19 +32,46 @@ struct DeployLine {
     args: super::deploy::Args,
 }
 
-/// `words`: a name and files, as they follow `stack deploy`.
-pub fn project(words: &[String]) -> Result<Project, Error> {
-    FilesLine::try_parse_from(words).map_err(misspelled)?.files.read()
-}
-
-/// Refuses what a deploy would refuse, and changes nothing.
-pub async fn check(stack: &mut Stack, present: &Present, client: &mut Client) -> Result<(), Error> {
-    refuse_missing(&stack.missing)?;
-    for member in &mut stack.services {
-        place_by_role(member, present, client);
+#[async_trait(?Send)]
+impl ClusterView for Present {
+    fn services(&self) -> &[Service] {
+        &self.services
     }
-    admit(stack, present)?;
-    dry_run::refuse_invalid(client, forecast::changes(stack, present, &[])).await
+
+    fn volumes(&self) -> &[Volume] {
+        &self.volumes
+    }
+
+    fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile> {
+        Present::file(self, kind, name)
+    }
+
+    fn has(&self, kind: ExternalKind, name: &str) -> bool {
+        Present::has(self, kind, name)
+    }
+
+    fn read_stack(&self, client: &Client, args: &[String]) -> Result<Stack, Error> {
+        let mut project = FilesLine::try_parse_from(args).map_err(misspelled)?.files.read()?;
+        project.learn(self, client);
+        for volume in &self.volumes {
+            if volume.spec.as_ref().is_some_and(|spec| spec.labels.contains_key(LABEL)) {
+                project.volumes.remove(&volume.name);
+            }
+        }
+        let root = &project.loaded.root;
+        let folders = project.with_surroundings(|around| stack::written_folders(root, around));
+        project.volumes.extend(folders);
+        project.read()
+    }
+
+    async fn check_stack(&self, client: &mut Client, stack: &mut Stack) -> Result<(), Error> {
+        refuse_missing(&stack.missing)?;
+        for member in &mut stack.services {
+            place_by_role(member, self, client);
+        }
+        admit(stack, self)?;
+        dry_run::refuse_invalid(client, forecast::changes(stack, self, &[])).await
+    }
 }
 
 pub async fn deploy(words: &[String], invocation: &mut Invocation) -> Result<(), Error> {

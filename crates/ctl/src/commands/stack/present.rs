@@ -6,15 +6,16 @@ use cluster_client::{Client, Error};
 use cluster_compose::stack::{
     ExternalKind, LABEL, Share, Stack, StackService, StoredFile as StackFile,
 };
-use cluster_compose::values::secrets::kind_number;
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{
     ListFilesRequest, ListNetworksRequest, ListVolumesRequest, Network, ReadConfigRequest,
     StoredFile, Volume,
 };
 use cluster_pb::types::v1::Service;
+use cluster_values::secrets::kind_number;
+pub use cluster_values::stack::{name_of, stack_of};
 
-use super::routes::ShareIndex;
+use super::share_index::ShareIndex;
 use crate::machines::Machines;
 
 /// Services, volumes, secrets and configs are sorted by name.
@@ -137,14 +138,6 @@ pub fn unseen_secrets(stack: &Stack, present: &Present) -> Option<String> {
 /// Whether the labels of an object are those of the stack.
 pub fn is_of(stack: &str, labels: &BTreeMap<String, String>) -> bool {
     labels.get(LABEL).map(String::as_str) == Some(stack)
-}
-
-pub fn name_of(service: &Service) -> &str {
-    service.spec.as_ref().map_or("", |spec| spec.name.as_str())
-}
-
-pub fn stack_of(service: &Service) -> Option<&str> {
-    service.spec.as_ref()?.labels.get(LABEL).map(String::as_str)
 }
 
 pub fn unknown(stack: &str) -> Error {

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error};
-use cluster_compose::values::secrets::kind_number;
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{Network, RemoveFileRequest, RemoveNetworkRequest};
+use cluster_values::secrets::kind_number;
 use cluster_wire::Code;
 
 use super::present::{Present, is_of, stack_of, unknown};

@@ -1,9 +1,9 @@
 //! Names of set-aside data, such as `db/1~7`, and its removal by `volume rm` and `volume reset`.
 
 use cluster_client::Error;
-use cluster_compose::values::digits;
 use cluster_input::quote::shown;
 use cluster_pb::control::v1::RemoveSetAsideRequest;
+use cluster_values::digits;
 
 use super::part;
 use crate::invocation::Invocation;

@@ -1,11 +1,11 @@
 //! `volume create NAME`
 
 use cluster_client::Error;
-use cluster_compose::values::amount::bytes;
-use cluster_compose::values::label::{Label, label};
-use cluster_compose::values::mount::{PER, option};
 use cluster_pb::control::v1::{CreateVolumeRequest, Volume};
 use cluster_pb::types::v1::VolumeSpec;
+use cluster_values::amount::bytes;
+use cluster_values::label::{Label, label};
+use cluster_values::mount::{PER, option};
 use tokio::signal::unix::SignalKind;
 
 use super::waiting::Watch;

@@ -1,14 +1,14 @@
 //! The flags that protect a volume's data, and what a change of them costs.
 
-use cluster_compose::values::duration::or_off;
-use cluster_compose::values::protection::{
-    KEYS, ProtectionChange, backup_keep, copies, max_loss, snapshots,
-};
 use cluster_model::volume::backups::Keep;
 use cluster_model::volume::copies::LEASE_STOP_MS;
 use cluster_model::volume::protection::{BTRFS_SIZE_MIN, MAX_LOSS_MS, SNAPSHOTS_WITH_COPIES};
 use cluster_pb::control::v1::{Volume, VolumePart};
 use cluster_pb::types::v1::{VolumeProtection, VolumeSpec};
+use cluster_values::duration::or_off;
+use cluster_values::protection::{
+    KEYS, ProtectionChange, backup_keep, copies, max_loss, snapshots,
+};
 use serde::Serialize;
 
 use super::given;

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use cluster_client::Error;
-use cluster_compose::values::amount::bytes;
-use cluster_compose::values::label::{Label, label};
 use cluster_pb::control::v1::{UpdateVolumeRequest, Volume, VolumePart};
+use cluster_values::amount::bytes;
+use cluster_values::label::{Label, label};
 
 use super::protection::{self, Costs, ProtectionView};
 use super::waiting::{self, Progress, Watch};

@@ -1,12 +1,12 @@
 //! Docker's `ContainerSpec` as ours.
 
-use cluster_compose::values::container::{capability, signal};
-use cluster_compose::values::template;
 use cluster_input::quote::shown;
 use cluster_model::spec::OPEN_STDIN_LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::FileKind;
 use cluster_pb::types::v1::probe::{Check, Exec};
+use cluster_values::container::{capability, signal};
+use cluster_values::template;
 
 use super::{Reader, ms, one_of, refuse};
 use crate::error::Error;

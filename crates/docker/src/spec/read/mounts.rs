@@ -1,12 +1,12 @@
 //! Docker's mounts as ours, with the meaning that they have in `clusterctl stack deploy`.
 
-use cluster_compose::stack::{DOCKER_SOCKETS, slug};
-use cluster_compose::values::amount::bytes;
-use cluster_compose::values::protection::{KEYS, ProtectionChange};
 use cluster_input::quote::shown;
 use cluster_model::validate::VOLUME_SIZE_MIN;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
+use cluster_values::amount::bytes;
+use cluster_values::mount::{DOCKER_SOCKETS, slug};
+use cluster_values::protection::{KEYS, ProtectionChange};
 
 use super::{Reader, one_of, refuse};
 use crate::error::Error;

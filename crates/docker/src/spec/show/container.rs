@@ -1,11 +1,11 @@
 //! Our container in Docker's words.
 
-use cluster_compose::values::amount::bytes;
 use cluster_input::image_name;
 use cluster_model::spec::{self as model, OPEN_STDIN_LABEL};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::probe::Check;
+use cluster_values::amount::bytes;
 use cluster_wire::spec::STOP_GRACE_PERIOD_MS;
 
 use super::nanos;

@@ -1,7 +1,8 @@
 //! When a Traefik is replaced, and when it keeps its labels.
 
+use cluster_values::route::route;
+
 use super::*;
-use crate::values::route::route;
 
 const FILE: &str = "services:
   proxy:

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use cluster_client::contexts::ADMIN_FILE;
 use cluster_client::{Client, Error};
-use cluster_compose::values::duration::duration;
 use cluster_identity::{Leaf, now_unix};
 use cluster_pb::control::v1::{
     CaRotation, GetSecurityRequest, ListUsersRequest, RotateCaRequest, User,
 };
+use cluster_values::duration::duration;
 
 use crate::commands::context::renew::renew;
 use crate::invocation::Invocation;

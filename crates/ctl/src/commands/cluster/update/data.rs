@@ -1,8 +1,8 @@
 //! The flags of `cluster update` that hold for the data of all volumes.
 
 use cluster_client::{Client, Error};
-use cluster_compose::values::protection::copies;
 use cluster_pb::control::v1::{GetDataSettingsRequest, UpdateDataSettingsRequest};
+use cluster_values::protection::copies;
 
 use crate::output::Printer;
 

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use cluster_client::Error;
-use cluster_compose::values::constraint::constraint;
-use cluster_compose::values::route::range;
 use cluster_pb::control::v1::update_ingress_settings_request::List;
 use cluster_pb::control::v1::{AcmeBinding, UpdateIngressSettingsRequest};
+use cluster_values::constraint::constraint;
+use cluster_values::route::range;
 
 use crate::flags::{pem, switch, text_file};
 

@@ -1,9 +1,9 @@
 //! The flags of `service logs` and `stack logs`: which lines are wanted, and how they are shown.
 
 use cluster_client::{Client, Error};
-use cluster_compose::values::amount::{Tail, tail};
-use cluster_compose::values::moment::Moment;
 use cluster_pb::control::v1::{GetClusterRequest, LogSearch, LogsRequest};
+use cluster_values::amount::{Tail, tail};
+use cluster_values::moment::Moment;
 
 use crate::local_time::log_time;
 

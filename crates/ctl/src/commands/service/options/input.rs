@@ -2,8 +2,8 @@
 
 use clap::{Arg, ArgAction, ArgMatches};
 use cluster_client::Error;
-use cluster_compose::values::container::capability;
 use cluster_pb::types::v1::ContainerOptions as Options;
+use cluster_values::container::capability;
 
 use super::edit::{Edit, move_capability};
 use crate::flags::switch;

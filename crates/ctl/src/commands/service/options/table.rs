@@ -1,13 +1,11 @@
 //! The table of container options. `--help` and `service inspect` list them in this order.
 
 use clap::ArgAction;
-use cluster_compose::values::amount::{bytes, pids};
-use cluster_compose::values::container::{
-    LogOption, host, log_option, network, sysctl, tmpfs, ulimit,
-};
-use cluster_compose::values::secrets::{config, secret, variable};
 use cluster_model::spec::{ContainerOptions, EndpointMode, Host, Tmpfs, Ulimit};
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::{bytes, pids};
+use cluster_values::container::{LogOption, host, log_option, network, sysctl, tmpfs, ulimit};
+use cluster_values::secrets::{config, secret, variable};
 
 use super::edit;
 use super::input::{Capabilities, HealthFlag, Input, List, Switch, Value, flag};

@@ -1,9 +1,9 @@
 //! `--health-…`, `--readiness-…`, `--startup-…`: the three probes.
 
 use cluster_client::Error;
-use cluster_compose::values::duration::{Span, milliseconds, span_above_zero};
-use cluster_compose::values::probe::{ProbeCheck, command, http, retries, tcp};
 use cluster_pb::types::v1 as pb;
+use cluster_values::duration::{Span, milliseconds, span_above_zero};
+use cluster_values::probe::{ProbeCheck, command, http, retries, tcp};
 
 use super::put;
 use crate::flags::switch;

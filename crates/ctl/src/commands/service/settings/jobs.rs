@@ -2,10 +2,10 @@
 
 use clap::ValueEnum;
 use cluster_client::Error;
-use cluster_compose::values::amount::count;
-use cluster_compose::values::duration::{Span, span, span_above_zero, span_from_zero};
-use cluster_compose::values::schedule::schedule;
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::count;
+use cluster_values::duration::{Span, span, span_above_zero, span_from_zero};
+use cluster_values::schedule::schedule;
 
 use super::put;
 

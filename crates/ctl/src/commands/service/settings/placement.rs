@@ -1,9 +1,9 @@
 //! Where tasks run: what has one value. Lists such as constraints stand with each verb.
 
 use clap::ValueEnum;
-use cluster_compose::values::amount::{count, priority, share};
-use cluster_compose::values::placement::disconnect;
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::{count, priority, share};
+use cluster_values::placement::disconnect;
 
 use super::put;
 

@@ -1,9 +1,9 @@
 //! `--restart-…`: what happens when a task has ended by itself.
 
 use clap::ValueEnum;
-use cluster_compose::values::amount::{Attempts, attempts};
-use cluster_compose::values::duration::{Delay, Span, delay, span, span_above_zero};
 use cluster_pb::types::v1 as pb;
+use cluster_values::amount::{Attempts, attempts};
+use cluster_values::duration::{Delay, Span, delay, span, span_above_zero};
 
 use super::put;
 

@@ -2,10 +2,10 @@
 
 use clap::ValueEnum;
 use cluster_client::Error;
-use cluster_compose::values::amount::{count, ratio, share};
-use cluster_compose::values::duration::milliseconds;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::update_policy::{FailureAction as WireAction, Order as WireOrder};
+use cluster_values::amount::{count, ratio, share};
+use cluster_values::duration::milliseconds;
 
 use super::put;
 use crate::flags::switch;

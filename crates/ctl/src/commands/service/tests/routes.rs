@@ -1,6 +1,6 @@
 //! Routes and scaling by requests, on the verbs of `service`.
 
-use cluster_compose::values::route::{route, written};
+use cluster_values::route::{route, written};
 
 use super::*;
 use crate::testing::Ran;

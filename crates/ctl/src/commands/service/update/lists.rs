@@ -1,13 +1,13 @@
 //! `--…-add` and `--…-rm`: what a service has several of.
 
 use cluster_client::Error;
-use cluster_compose::values::constraint::{constraint, existing, name_in};
-use cluster_compose::values::environment;
-use cluster_compose::values::label::{Label, label};
-use cluster_compose::values::mount::mount;
-use cluster_compose::values::placement::{affinity, anti_affinity, generic, preference};
-use cluster_compose::values::port::{Published, publish, written};
 use cluster_pb::types::v1 as pb;
+use cluster_values::constraint::{constraint, existing, name_in};
+use cluster_values::environment;
+use cluster_values::label::{Label, label};
+use cluster_values::mount::mount;
+use cluster_values::placement::{affinity, anti_affinity, generic, preference};
+use cluster_values::port::{Published, publish, written};
 
 use crate::commands::service::removal::{missing, remove, replace};
 use crate::flags;

@@ -1,5 +1,5 @@
 use clap::Parser;
-use cluster_compose::values::mount::mount;
+use cluster_values::mount::mount;
 
 use super::*;
 use crate::Cli;

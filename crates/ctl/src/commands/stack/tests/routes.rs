@@ -1,10 +1,10 @@
 //! Deploys of files with routes.
 
-use cluster_compose::values::route::written;
 use cluster_pb::control::v1::{
     GetServiceRequest, ListServicesRequest, ListServicesResponse, UpdateIngressSettingsRequest,
     UpdateIngressSettingsResponse,
 };
+use cluster_values::route::written;
 use cluster_wire::Code;
 use cluster_wire::releases::QUEUES_CHANGES;
 

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use cluster_client::{Error, Exit};
 use cluster_compose::stack::{Resolve, StackService, StoredFile};
-use cluster_compose::values::secrets::kind_number;
 use cluster_model::registry::repository;
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
+use cluster_values::secrets::kind_number;
 use cluster_wire::Code;
 
 use super::Deploy;

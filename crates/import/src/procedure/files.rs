@@ -10,20 +10,20 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cluster_client::Error;
 use cluster_compose::stack::{self, ExternalKind};
-use cluster_compose::values::secrets::kind_number;
-use cluster_import::engine::escaped;
-use cluster_import::moving::instances::container_of;
-use cluster_import::moving::{LABEL, helper, items, text};
-use cluster_import::{Application, Object, carried_subnets};
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::{CreateFileRequest, CreateNetworkRequest, ReadConfigRequest};
+use cluster_values::secrets::kind_number;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 
-use super::checks::Plan;
-use super::helper::{PRINT, WAIT, WORD, printed};
-use super::moving::{Move, Wait};
+use super::context::{Move, Wait};
+use super::helper_protocol::{PRINT, WAIT, WORD, printed};
+use super::plan::Plan;
 use super::{docker, images};
+use crate::engine::escaped;
+use crate::moving::instances::container_of;
+use crate::moving::{LABEL, helper, items, text};
+use crate::{Application, Object, carried_subnets};
 
 /// More than Docker allows a secret, with the frames around it.
 const PRINTED_MAX: u64 = 4 << 20;
@@ -51,10 +51,10 @@ fn expected(plan: &Plan, kind: ExternalKind, is_there: bool) -> Vec<&Object> {
 /// Nothing of the cluster is overwritten, or used in the place of something else without the user's word.
 pub async fn refuse_taken(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
     let is_absent = |name: &&String| {
-        let mut files = plan.present.secrets.iter().chain(&plan.present.configs);
-        files.all(|file| file.name != **name) && !plan.present.has(ExternalKind::Volume, name)
+        let files = [FileKind::Secret, FileKind::Config].map(ExternalKind::File);
+        files.into_iter().chain([ExternalKind::Volume]).all(|kind| !plan.present.has(kind, name))
     };
-    if let Some(name) = it.args.moving.use_existing.iter().find(is_absent) {
+    if let Some(name) = it.options.use_existing.iter().find(is_absent) {
         let message =
             format!("--use-existing: the cluster has no secret, config or volume `{name}`");
         return Err(Error::usage(message).hint("correct the name, or create it first"));
@@ -73,7 +73,7 @@ pub async fn refuse_taken(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
                     it.client.read_config(request).await?.content == content(object)?
                 }
             };
-            if !is_same && !it.args.moving.use_existing.contains(name) {
+            if !is_same && !it.options.use_existing.contains(name) {
                 let message = format!("the cluster has a {word} `{name}`, which is not Docker's");
                 return Err(Error::refused(message).hint(format!(
                     "`--use-existing {name}` uses it as it is; after `clusterctl {word} rm {name}`, Docker's is copied"
@@ -134,7 +134,7 @@ async fn copy_secrets(it: &mut Move<'_>, secrets: &[&Object]) -> Result<(), Erro
 }
 
 fn reader(it: &Move<'_>) -> String {
-    format!("clusterctl-import-{}", super::errands::short(it.name))
+    format!("clusterctl-import-{}", super::helper_jobs::short(it.name))
 }
 
 /// Returns the id of its container.

@@ -6,13 +6,13 @@
 use std::time::{Instant, SystemTime};
 
 use cluster_client::{Error, Exit};
-use cluster_import::moving::order;
-use cluster_import::moving::progress::{Phase, Progress, unix_ms};
+use cluster_values::stack::stack_of;
 
-use super::checks::{self, Plan};
-use super::moving::{Move, line, since};
-use super::{back, docker, errands, files, images, volumes};
-use crate::commands::stack::{importing, stack_of};
+use super::context::{Move, line, since};
+use super::plan::Plan;
+use super::{back, checks, docker, files, helper_jobs, images, volumes};
+use crate::moving::order;
+use crate::moving::progress::{Phase, Progress, unix_ms};
 
 pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Error> {
     let mut progress = match progress {
@@ -22,7 +22,7 @@ pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Er
             refuse_both_sides(it, &progress).await?;
             refuse_removed_stack(it, &progress).await?;
             tell_next(it, &progress);
-            return it.invocation.printer.data(it.name);
+            return it.frontend.result(it.name);
         }
         Some(progress) => {
             refuse_to_go_on(it, &progress).await?;
@@ -39,7 +39,7 @@ pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Er
         Err(error) if error.exit == Exit::ReaderLeft => it.enter(&mut progress, Phase::Moved),
         Err(error) if matches!(error.exit, Exit::Interrupted(_)) => Err(error),
         Err(error) => {
-            it.invocation.printer.error(&error);
+            it.frontend.error(&error);
             it.say(format!("the move failed, so {} goes back to Docker", it.name));
             Box::pin(back::bring(it, progress, false)).await?;
             let message = format!("{} did not move, and runs on Docker again", it.name);
@@ -89,7 +89,7 @@ async fn refuse_both_sides(it: &Move<'_>, progress: &Progress) -> Result<(), Err
 
 /// Steps 1 to 3.
 async fn prepare(it: &mut Move<'_>) -> Result<Progress, Error> {
-    errands::sweep(it).await?;
+    helper_jobs::sweep(it).await?;
     files::sweep(it).await?;
     let plan = Box::pin(checks::plan(it)).await?;
     plan.remarks.iter().for_each(|remark| it.say(format!("notice: {remark}")));
@@ -105,7 +105,7 @@ async fn prepare(it: &mut Move<'_>) -> Result<Progress, Error> {
         cluster: it.cluster_id.clone(),
         docker: it.docker_id(plan.application.kind).to_owned(),
         kind: plan.application.kind,
-        node_id: cluster_import::moving::text(&it.info["Swarm"]["NodeID"]).to_owned(),
+        node_id: crate::moving::text(&it.info["Swarm"]["NodeID"]).to_owned(),
         folders: plan.folders().cloned().collect(),
         services: plan.stack.services.iter().map(|member| member.spec.name.clone()).collect(),
         depends_on: order::dependencies(&plan.stack),
@@ -126,7 +126,7 @@ async fn bring_over(it: &mut Move<'_>, plan: &Plan) -> Result<(), Error> {
     files::configs(it, plan).await?;
     files::networks(it, plan).await?;
     Box::pin(images::load(it, plan)).await?;
-    Box::pin(errands::rehearse(it, plan)).await?;
+    Box::pin(helper_jobs::rehearse(it, plan)).await?;
     it.say(format!("step 3 of 5: data, while {} runs on Docker", it.name));
     Box::pin(volumes::begin(it, plan)).await
 }
@@ -150,7 +150,7 @@ async fn switch(it: &mut Move<'_>, progress: &mut Progress) -> Result<(), Error>
     words
         .extend(progress.digests.iter().flat_map(|file| ["-c".into(), file.display().to_string()]));
     words.push(format!("--wait-timeout={}ms", it.patience().as_millis()));
-    importing::deploy(&words, it.invocation).await?;
+    it.frontend.deploy_stack(&words).await?;
     it.enter(progress, Phase::Moved)
 }
 

@@ -3,19 +3,19 @@
 use std::time::Instant;
 
 use cluster_client::Error;
-use cluster_import::moving::order::stop_order;
-use cluster_import::moving::progress::{Phase, Progress, Stored as _};
 use cluster_pb::control::v1::RemoveServiceRequest;
+use cluster_values::stack::{name_of, stack_of};
 
-use super::errands::ChangedFolder;
-use super::moving::{Move, since};
-use super::{docker, errands, files, images, volumes};
-use crate::commands::stack::importing::{self, Present, name_of};
+use super::context::{Move, since};
+use super::helper_jobs::ChangedFolder;
+use super::{docker, files, helper_jobs, images, volumes};
+use crate::moving::order::stop_order;
+use crate::moving::progress::{Phase, Progress, Stored as _};
 
 pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Error> {
     let Some(progress) = progress else {
         // A move that was killed early may have left them.
-        errands::sweep(it).await?;
+        helper_jobs::sweep(it).await?;
         files::sweep(it).await?;
         let (name, folder) = (it.name, it.folder.display().to_string());
         if it.client.all_services(false).await?.iter().any(|it| is_of(it, name)) {
@@ -26,14 +26,14 @@ pub async fn run(it: &mut Move<'_>, progress: Option<Progress>) -> Result<(), Er
         it.say(format!(
             "{name} is not in the cluster, and {folder} knows of no move: nothing to do"
         ));
-        return it.invocation.printer.data(name);
+        return it.frontend.result(name);
     };
-    Box::pin(bring(it, progress, it.args.keep_old_data)).await?;
-    it.invocation.printer.data(it.name)
+    Box::pin(bring(it, progress, it.options.keep_old_data)).await?;
+    it.frontend.result(it.name)
 }
 
 fn is_of(service: &cluster_pb::types::v1::Service, stack: &str) -> bool {
-    crate::commands::stack::stack_of(service) == Some(stack)
+    stack_of(service) == Some(stack)
 }
 
 pub async fn bring(
@@ -64,8 +64,8 @@ async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> R
         // For a move of 0.3.0, this is the time of the progress file, which the next phase would advance.
         progress.stopped_at_ms = Some(progress.stop_time_ms(&it.folder)?);
     }
-    let since_ms = progress.stopped_at_ms.filter(|_| !it.args.overwrite_changes);
-    errands::sweep(it).await?;
+    let since_ms = progress.stopped_at_ms.filter(|_| !it.options.overwrite_changes);
+    helper_jobs::sweep(it).await?;
     let changed = Box::pin(check(it, progress, keeps_old, copies, since_ms)).await?;
     protect_changes(it, progress, changed)?;
     let folders = progress.folders_to_copy_back();
@@ -82,8 +82,8 @@ async fn steps(it: &mut Move<'_>, progress: &mut Progress, keeps_old: bool) -> R
         }
         volumes::tell_of_others(it, progress).await?;
         Box::pin(remove_dependents(it, progress)).await?;
-        importing::remove(name, &mut it.client, it.invocation).await?;
-        errands::await_end(it, |service| progress.services.iter().any(|own| own == service))
+        it.frontend.remove_stack(&mut it.client, name).await?;
+        helper_jobs::await_end(it, |service| progress.services.iter().any(|own| own == service))
             .await?;
     }
     if copies {
@@ -109,7 +109,7 @@ fn protect_changes(
     progress: &mut Progress,
     changed: Vec<ChangedFolder>,
 ) -> Result<(), Error> {
-    if !it.args.go && !changed.is_empty() {
+    if !it.options.go && !changed.is_empty() {
         let causes = changed.into_iter().flat_map(|folder| folder.lines).collect();
         let message = "going back would overwrite or delete files that were changed after the move";
         let back = it.command("--back");
@@ -146,7 +146,7 @@ async fn remove_dependents(it: &mut Move<'_>, progress: &Progress) -> Result<(),
                 it.say(format!("service {} is removed", name_of(&service)));
             }
         }
-        errands::await_end(it, is_in_group).await?;
+        helper_jobs::await_end(it, is_in_group).await?;
     }
     Ok(())
 }
@@ -174,11 +174,11 @@ async fn check(
         ));
     }
     docker::refuse_other_writers(it, &progress.members, &progress.folders).await?;
-    let present = Present::read(&mut it.client, false).await?;
-    volumes::refuse_unfit(&present, it.name, &progress.folders)?;
+    let present = it.frontend.read_cluster(&mut it.client).await?;
+    volumes::refuse_unfit(&*present, it.name, &progress.folders)?;
     Box::pin(images::load_helper(it, &progress.folders)).await?;
     // An interrupted copy has changed files itself. The copy saves any that were changed after the first check.
     let since_ms = since_ms.filter(|_| progress.phase != Phase::CopyingBack);
     let folders = progress.folders_to_copy_back();
-    Box::pin(errands::check_folders(it, &folders, since_ms)).await
+    Box::pin(helper_jobs::check_folders(it, &folders, since_ms)).await
 }

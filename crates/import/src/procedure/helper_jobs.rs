@@ -4,28 +4,24 @@
 //! be made, and runs nothing. A command that this program runs in a job's container ends with this program.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cluster_client::Error;
 use cluster_compose::stack::StackService;
-use cluster_import::moving::data::Folder;
-use cluster_import::moving::progress::{is_written_by_move, progress_files_within, unix_ms};
-use cluster_import::moving::{LABEL, helper};
 use cluster_model::spec::ATTENDED_LABEL;
 use cluster_pb::control::v1::{CreateServiceRequest, ExecStart, RemoveServiceRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::restart_policy::Condition;
 use cluster_pb::types::v1::service_spec::Mode;
-use tokio::io::AsyncReadExt as _;
+use cluster_values::stack::name_of;
 
-use super::checks::Plan;
-use super::helper::{CHANGED, CHANGED_MAX, MIRROR, OVERWRITE, WAIT, WORD};
-use super::moving::{Move, Wait};
-use crate::commands::exec::streams::Streams;
-use crate::commands::run::is_over;
-use crate::commands::stack::importing::name_of;
+use super::context::{Move, Wait};
+use super::helper_protocol::{CHANGED, CHANGED_MAX, MIRROR, OVERWRITE, WAIT, WORD};
+use super::plan::Plan;
+use crate::moving::data::Folder;
+use crate::moving::progress::{is_written_by_move, progress_files_within, unix_ms};
+use crate::moving::{LABEL, helper};
 
 /// The job of a run that was killed ends after so long, and is removed a moment later.
 const RUN_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -34,8 +30,6 @@ const TTL_MS: u64 = 60_000;
 const PLACED_WITHIN: Duration = Duration::from_secs(5);
 /// A job's container exits with this code if no command is run in it for a minute.
 const EXIT_CODE_UNUSED: i32 = 124;
-/// Bytes of what a job says.
-const SAID_MAX: usize = 16 << 10;
 
 /// An application's name as a part of other names, whatever its length and its characters.
 pub fn short(name: &str) -> String {
@@ -159,7 +153,7 @@ async fn run_checks(
         let args =
             [helper::PROGRAM, WORD, CHANGED, "/to", age_ms.as_str()].map(str::to_owned).into();
         let exec = ExecStart { target: service, args, ..Default::default() };
-        let changed = ask(it, exec).await.map_err(|error| Error {
+        let changed = it.frontend.exec(&mut it.client, exec).await.map_err(|error| Error {
             message: format!("looking for changed files in {place}: {error}"),
             ..error
         })?;
@@ -211,7 +205,7 @@ async fn run_copiers(
         let excluded = progress_files_within(Path::new(&folder.path), &it.folder);
         args.extend(excluded.iter().map(|file| file.display().to_string()));
         let exec = ExecStart { target: service, args, ..Default::default() };
-        let said = ask(it, exec).await.map_err(|error| {
+        let said = it.frontend.exec(&mut it.client, exec).await.map_err(|error| {
             let causes = std::iter::once(error.message).chain(error.causes).collect();
             Error { message: failure(folder), causes, ..error }
         })?;
@@ -316,6 +310,10 @@ fn job(it: &Move<'_>, number: usize, mode: Mode, mut task: pb::TaskSpec) -> pb::
     }
 }
 
+fn is_over(task: &pb::Task) -> bool {
+    ["complete", "shutdown", "failed", "rejected", "lost"].contains(&task.observed_state.as_str())
+}
+
 /// The container may have ended again while another node or job still pulled its image.
 fn has_started(task: &pb::Task) -> bool {
     task.observed_state == "running" || task.exit_code == Some(EXIT_CODE_UNUSED)
@@ -352,35 +350,5 @@ async fn await_start(it: &mut Move<'_>, service: &str) -> Result<(), Error> {
             (wait, last) = (Wait::at_most(it.patience()), now);
         }
         wait.more(|| last.clone()).await?;
-    }
-}
-
-/// Runs a command in a job's container, and returns what it printed.
-async fn ask(it: &mut Move<'_>, start: ExecStart) -> Result<String, Error> {
-    let (requests, responses) = it.client.exec(start).await?;
-    let ((output, mut printed), (errors, mut complaints)) =
-        (tokio::io::duplex(SAID_MAX), tokio::io::duplex(SAID_MAX));
-    let streams = Streams {
-        input: None,
-        output: Box::new(output),
-        errors: Box::new(errors),
-        terminal: false,
-        keys: false,
-        own_signals: true,
-        passed: Arc::default(),
-    };
-    let (mut said, mut complaint) = (String::new(), String::new());
-    let (ended, ..) = tokio::join!(
-        streams.join(requests, responses),
-        printed.read_to_string(&mut said),
-        complaints.read_to_string(&mut complaint)
-    );
-    let ended = it.client.or_refusal(ended).await?;
-    match ended.exit_code {
-        Some(0) => Ok(said.trim().to_owned()),
-        Some(code) if complaint.is_empty() => {
-            Err(Error::refused(format!("the copy ended with code {code}")))
-        }
-        _ => Err(Error::refused(format!("{complaint}{}", ended.reason).trim())),
     }
 }

@@ -193,7 +193,7 @@ fn host_and_path(text: &str) -> Result<Route, String> {
 }
 
 /// As browsers send it: in lower case, without DNS's dot at the end; an address in its shortest form.
-pub(crate) fn tidy_host(text: &str) -> String {
+pub fn tidy_host(text: &str) -> String {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     match bare.parse::<IpAddr>() {
         Ok(address) => address.to_string(),

@@ -5,19 +5,19 @@
 use std::time::{Duration, Instant};
 
 use cluster_client::Error;
-use cluster_import::moving::LABEL;
-use cluster_import::moving::data::{Folder, NONE, Wanted};
-use cluster_import::moving::progress::{Copies, Progress, Stored as _};
 use cluster_pb::control::v1::{
     CreateVolumeRequest, FinishVolumeRequest, ListVolumesRequest, MoveVolumeRequest,
     RemoveVolumeRequest, Volume, VolumePart,
 };
+use cluster_values::stack::{name_of, stack_of};
 
-use super::checks::Plan;
-use super::errands;
-use super::moving::{Move, Wait, since};
-use crate::commands::stack::importing::Present;
-use crate::commands::stack::stack_of;
+use super::context::{Move, Wait, since};
+use super::frontend::ClusterView;
+use super::helper_jobs;
+use super::plan::Plan;
+use crate::moving::LABEL;
+use crate::moving::data::{Folder, NONE, Wanted};
+use crate::moving::progress::{Copies, Progress, Stored as _};
 
 /// A copy that fails says so, and one that does not may be large.
 const COPY_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -66,8 +66,8 @@ fn fates<'a>(it: &Move<'_>, plan: &'a Plan) -> Result<Vec<(&'a Wanted, Fate)>, E
     // The managers make those with placeholders, one for each task.
     let plain = plan.volumes.iter().filter(|wanted| !wanted.name.contains("{{"));
     let with_fate = |wanted: &'a Wanted| {
-        let known = plan.present.volumes.iter().find(|known| known.name == wanted.name);
-        (wanted, fate(wanted, known, &copies, it.args.moving.use_existing.contains(&wanted.name)))
+        let known = plan.present.volumes().iter().find(|known| known.name == wanted.name);
+        (wanted, fate(wanted, known, &copies, it.options.use_existing.contains(&wanted.name)))
     };
     Ok(plain.map(with_fate).collect())
 }
@@ -191,17 +191,22 @@ async fn await_all(
 }
 
 /// Refuses volumes that cannot be copied back: an empty one would empty Docker's folder.
-pub fn refuse_unfit(present: &Present, stack: &str, folders: &[Folder]) -> Result<(), Error> {
+pub fn refuse_unfit(
+    present: &dyn ClusterView,
+    stack: &str,
+    folders: &[Folder],
+) -> Result<(), Error> {
     for folder in folders {
         let (volume, part) =
-            part(&present.volumes, folder).map_err(|error| error.hint(KEEP_OLD))?;
+            part(present.volumes(), folder).map_err(|error| error.hint(KEEP_OLD))?;
         let name = &volume.name;
         if part.node_down {
             let message = format!("{}, which has the data of volume {name}, is down", part.node);
             return Err(Error::refused(message).hint(format!("start it; {KEEP_OLD}")));
         }
-        let is_other =
-            |user: &&String| present.service(user).is_some_and(|it| stack_of(it) != Some(stack));
+        let is_other = |user: &&String| {
+            present.services().iter().any(|it| name_of(it) == *user && stack_of(it) != Some(stack))
+        };
         if let Some(other) = volume.services.iter().find(is_other) {
             let message = format!("service {other} uses volume {name}, too");
             return Err(Error::refused(message).hint("remove it first"));
@@ -241,7 +246,7 @@ pub async fn copy_back(
     }
     await_all(it, folders, |folder, part| part.node == folder.node && part.moves_to.is_empty())
         .await?;
-    Box::pin(errands::mirror(it, folders, since_ms)).await
+    Box::pin(helper_jobs::mirror(it, folders, since_ms)).await
 }
 
 /// The volumes stay. If Docker `has_all` of their data, the next move may replace them.

@@ -6,13 +6,6 @@ use std::time::Duration;
 
 use cluster_client::Error;
 use cluster_compose::stack::Stack;
-use cluster_import::Application;
-use cluster_import::digests::{RepoDigest, is_public, repo_digest};
-use cluster_import::engine::escaped;
-use cluster_import::moving::additions::{Addition, Additions, container};
-use cluster_import::moving::data::Folder;
-use cluster_import::moving::progress::Stored as _;
-use cluster_import::moving::{helper, text};
 use cluster_model::registry::repository;
 use cluster_pb::control::v1::{
     ListImagesRequest, NodeImages, RemoveImagesRequest, ResolveImageRequest,
@@ -22,9 +15,15 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
 
-use super::checks::Plan;
-use super::moving::{Move, Wait};
-use crate::commands::image::load::put_on_workers;
+use super::context::{Move, Wait};
+use super::plan::Plan;
+use crate::Application;
+use crate::digests::{RepoDigest, is_public, repo_digest};
+use crate::engine::escaped;
+use crate::moving::additions::{Addition, Additions, container};
+use crate::moving::data::Folder;
+use crate::moving::progress::Stored as _;
+use crate::moving::{helper, text};
 
 const UNLOADED_WITHIN: Duration = Duration::from_secs(10);
 
@@ -155,7 +154,7 @@ async fn send(it: &Move<'_>, name: &str) -> Result<(), Error> {
         }
         Ok::<(), Error>(())
     };
-    let put = put_on_workers(it.invocation.client()?, Box::new(reader), None, |_| {});
+    let put = it.frontend.load_images(Box::new(reader), None);
     let ((), nodes) = tokio::try_join!(fetch, put)?;
     refuse_failure(&nodes)
 }
@@ -177,7 +176,7 @@ pub async fn load_helper(it: &mut Move<'_>, folders: &[Folder]) -> Result<(), Er
     let archive = helper_archive(&helper::name(it.name))?;
     for node in nodes_of(folders) {
         let archive = Box::new(Cursor::new(archive.clone()));
-        let nodes = put_on_workers(it.invocation.client()?, archive, Some(node), |_| {}).await;
+        let nodes = it.frontend.load_images(archive, Some(node)).await;
         nodes.and_then(|nodes| refuse_failure(&nodes)).map_err(|error| Error {
             message: format!(
                 "the image of this program, which copies data back on {node}: {error}"

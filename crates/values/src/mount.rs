@@ -201,6 +201,20 @@ pub(super) fn switch(key: &str, value: Option<&str>) -> Result<bool, String> {
     }
 }
 
+/// Where Docker listens on a machine.
+pub const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+
+/// A path as a part of a name.
+pub fn slug(path: &str) -> String {
+    let good = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
+    let path = path.trim_start_matches(['.', '/', '~']);
+    let slug: String = path.chars().map(good).collect();
+    match slug.trim_matches(['-', '.', '_']) {
+        "" => "files".to_owned(),
+        slug => slug.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,16 +4,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster_client::Error;
-use cluster_import::Member;
-use cluster_import::engine::{Engine, escaped};
-use cluster_import::moving::data::{Anonymous, Folder};
-use cluster_import::moving::order::stop_order;
-use cluster_import::moving::progress::Progress;
-use cluster_import::moving::{LABEL, items, specs, text};
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::moving::{Move, Wait};
+use super::context::{Move, Wait};
+use crate::Member;
+use crate::engine::{Engine, escaped};
+use crate::moving::data::{Anonymous, Folder};
+use crate::moving::order::stop_order;
+use crate::moving::progress::Progress;
+use crate::moving::{LABEL, items, specs, text};
 
 /// So often a service may change between reading and writing it.
 const CONFLICTS_MAX: u32 = 10;

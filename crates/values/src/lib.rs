@@ -16,6 +16,7 @@ pub mod protection;
 pub mod route;
 pub mod schedule;
 pub mod secrets;
+pub mod stack;
 pub mod template;
 pub mod words;
 

@@ -5,50 +5,30 @@ use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use cluster_client::Error;
-use cluster_compose::stack::{self, ExternalKind, Stack};
-use cluster_import::engine::{Host, escaped};
-use cluster_import::moving::additions::additions;
-use cluster_import::moving::data::{self, Folder, NONE, Sides, Wanted};
-use cluster_import::moving::instances::{self, Around, Instance, Worker};
-use cluster_import::moving::progress::{self, failed};
-use cluster_import::moving::{LABEL, helper, items, specs, text};
-use cluster_import::{Application, Finding, Weight, shifts_owners};
+use cluster_compose::stack::{self, ExternalKind};
 use cluster_pb::types::v1 as pb;
+use cluster_values::stack::stack_of;
 
-use super::moving::Move;
-use super::{docker, files, images, report, volumes};
-use crate::commands::stack::importing::{self, Present};
+use super::context::Move;
+use super::plan::Plan;
+use super::{docker, files, images, volumes};
+use crate::engine::{Host, escaped};
+use crate::moving::additions::additions;
+use crate::moving::data::{self, Folder, NONE, Sides, Wanted};
+use crate::moving::instances::{self, Around, Instance, Worker};
+use crate::moving::progress::{self, failed};
+use crate::moving::{helper, items, specs, text};
+use crate::{Application, Finding, Weight, shifts_owners};
 
 const ADDITIONS: &str = "additions.yaml";
 const DIGESTS: &str = "digests.yaml";
 
-/// A move that nothing is known to stand against.
-pub struct Plan {
-    pub application: Application,
-    /// With the images that ran.
-    pub stack: Stack,
-    /// What follows `stack deploy`.
-    pub deploy: Vec<String>,
-    pub digests: Option<PathBuf>,
-    /// Images that only Docker has: their names, and their ids there.
-    pub unpublished: BTreeMap<String, String>,
-    pub volumes: Vec<Wanted>,
-    pub present: Present,
-    pub remarks: Vec<String>,
-}
-
-impl Plan {
-    pub fn folders(&self) -> impl Iterator<Item = &Folder> {
-        self.volumes.iter().filter_map(|volume| volume.from.as_ref())
-    }
-}
-
 pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     let application = application(it).await?;
-    let present = Present::read(&mut it.client, false).await?;
-    let mut choices: BTreeMap<String, String> = it.args.moving.data_from.iter().cloned().collect();
+    let present = it.frontend.read_cluster(&mut it.client).await?;
+    let mut choices: BTreeMap<String, String> = it.options.data_from.iter().cloned().collect();
     let is_volume = |name: &&String| present.has(ExternalKind::Volume, name);
-    let existing = it.args.moving.use_existing.iter().filter(is_volume);
+    let existing = it.options.use_existing.iter().filter(is_volume);
     choices.extend(existing.map(|name| (name.clone(), NONE.to_owned())));
     let mut remarks = findings(&application, &choices)?;
     let around = around(it, &application).await?;
@@ -56,7 +36,7 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     refuse_unstoppable(it, &application, &around, &instances)?;
     let nodes = it.client.all_nodes(false).await?;
     let workers = workers(it, &nodes);
-    if present.of_stack(it.name).next().is_some() {
+    if present.services().iter().any(|service| stack_of(service) == Some(it.name)) {
         let message = format!("the cluster has a stack `{}` already", it.name);
         return Err(Error::refused(message).hint(format!(
             "if an earlier --go made it, give the --dir of that move; else `clusterctl stack rm {}` removes it",
@@ -65,7 +45,7 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     }
 
     let mut deploy = words(&application)?;
-    let plain = read(it, &deploy, &present)?;
+    let plain = present.read_stack(&it.client, &deploy)?;
     let added = additions(&plain, &instances, around.only_machine().as_ref(), &workers)?;
     remarks.extend(added.lines());
     let comment = "What Docker did without being told. Give this file to each deploy, or merge it into yours.";
@@ -73,7 +53,8 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     let origins = Box::pin(images::origins(it, &plain, &application)).await?;
     let comment = "The images that ran on Docker. Only the move uses this file.";
     let digests = keep(it, DIGESTS, origins.digests.file(comment))?;
-    let mut stack = read(it, &[deploy.clone(), naming(digests.as_deref())].concat(), &present)?;
+    let mut stack =
+        present.read_stack(&it.client, &[deploy.clone(), naming(digests.as_deref())].concat())?;
 
     let (instances, workers, choices) = (&instances, &workers, &choices);
     let sides = Sides { application: &application, instances, stack: &stack, workers, choices };
@@ -82,7 +63,7 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
 
     let externals = stack.externals.clone();
     stack.externals.retain(|external| !is_brought(&application, &volumes, external));
-    importing::check(&mut stack, &present, &mut it.client).await?;
+    present.check_stack(&mut it.client, &mut stack).await?;
     stack.externals = externals;
     let unpublished = origins.unpublished;
     let mut plan =
@@ -125,7 +106,7 @@ async fn application(it: &Move<'_>) -> Result<Application, Error> {
             return Err(Error::refused(message).hint("name the folder around that one with --dir"));
         }
     }
-    let found = Box::pin(report::applications(&it.docker, it.args)).await?.into_iter().next();
+    let found = it.frontend.review(&it.docker).await?;
     let found =
         found.ok_or_else(|| Error::refused(format!("Docker has no application {}", it.name)))?;
     match found.name == it.name {
@@ -281,21 +262,6 @@ fn keep(it: &Move<'_>, name: &str, text: Option<String>) -> Result<Option<PathBu
         Some(text) => progress::write(&path, &text).map(|()| Some(path)),
         None => progress::remove(&path).map(|()| None),
     }
-}
-
-/// As the first attempt would read it, and as if the folders beside the files were imported.
-fn read(it: &Move<'_>, words: &[String], present: &Present) -> Result<Stack, Error> {
-    let mut project = importing::project(words)?;
-    project.learn(present, &it.client);
-    for volume in &present.volumes {
-        if volume.spec.as_ref().is_some_and(|spec| spec.labels.contains_key(LABEL)) {
-            project.volumes.remove(&volume.name);
-        }
-    }
-    let root = &project.loaded.root;
-    let folders = project.with_surroundings(|around| stack::written_folders(root, around));
-    project.volumes.extend(folders);
-    project.read()
 }
 
 /// Whether the move makes an object that the files expect.

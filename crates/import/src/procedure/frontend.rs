@@ -1,0 +1,57 @@
+//! The traits through which a move prints and uses other commands of `clusterctl`. Single RPCs go through [`Client`].
+
+use std::io::Read;
+
+use async_trait::async_trait;
+use cluster_client::{Client, Error};
+use cluster_compose::stack::{ExternalKind, Stack};
+use cluster_model::secrets::FileKind;
+use cluster_pb::control::v1::{ExecStart, NodeImages, StoredFile, Volume};
+use cluster_pb::types::v1::Service;
+
+use crate::Application;
+use crate::engine::Engine;
+
+/// Prints the progress and the result of a move.
+pub trait Reporter {
+    fn progress(&mut self, line: &str);
+    fn error(&mut self, error: &Error);
+    /// Prints a line to standard output.
+    fn result(&mut self, line: &str) -> Result<(), Error>;
+}
+
+/// The operations that a move shares with other commands.
+#[async_trait(?Send)]
+pub trait Frontend: Reporter {
+    async fn connect_docker(&self) -> Result<Engine, Error>;
+    fn connect_cluster(&self) -> Result<Client, Error>;
+    /// Writes and reviews the application's Compose files, as `import docker APPLICATION` does.
+    async fn review(&self, docker: &Engine) -> Result<Option<Application>, Error>;
+    async fn read_cluster(&self, client: &mut Client) -> Result<Box<dyn ClusterView>, Error>;
+    /// Runs `stack deploy` with these arguments.
+    async fn deploy_stack(&mut self, args: &[String]) -> Result<(), Error>;
+    /// Succeeds also if the stack does not exist.
+    async fn remove_stack(&mut self, client: &mut Client, stack: &str) -> Result<(), Error>;
+    /// Loads an image archive on one worker, or on all.
+    async fn load_images(
+        &self,
+        archive: Box<dyn Read + Send>,
+        node: Option<&str>,
+    ) -> Result<Vec<NodeImages>, Error>;
+    /// Runs a command in a task's container, and returns its output.
+    async fn exec(&self, client: &mut Client, start: ExecStart) -> Result<String, Error>;
+}
+
+/// A snapshot of the cluster's objects.
+#[async_trait(?Send)]
+pub trait ClusterView {
+    fn services(&self) -> &[Service];
+    fn volumes(&self) -> &[Volume];
+    fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile>;
+    fn has(&self, kind: ExternalKind, name: &str) -> bool;
+    /// Reads the files that these arguments of `stack deploy` name. Volumes of an earlier attempt are ignored, and the
+    /// directories beside the files count as imported.
+    fn read_stack(&self, client: &Client, args: &[String]) -> Result<Stack, Error>;
+    /// Makes the checks of `stack deploy`, and changes nothing in the cluster.
+    async fn check_stack(&self, client: &mut Client, stack: &mut Stack) -> Result<(), Error>;
+}

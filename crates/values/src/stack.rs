@@ -1,0 +1,37 @@
+//! The labels that a deploy puts on the objects of a stack, and functions that read them.
+
+use std::collections::BTreeSet;
+
+use cluster_pb::types::v1 as pb;
+
+/// The label that says which stack an object belongs to, as Docker has it.
+pub const LABEL: &str = "com.docker.stack.namespace";
+/// The label of a service that holds the items of `expose`, separated by commas.
+pub const EXPOSE_LABEL: &str = "cluster.expose";
+/// Maximum number of ports of one container. One range can name 65,535.
+const PORTS_MAX: usize = 1024;
+
+pub fn name_of(service: &pb::Service) -> &str {
+    service.spec.as_ref().map_or("", |spec| spec.name.as_str())
+}
+
+pub fn stack_of(service: &pb::Service) -> Option<&str> {
+    service.spec.as_ref()?.labels.get(LABEL).map(String::as_str)
+}
+
+/// Returns the numbers and protocols of the ports that an image and a service expose. Invalid items are skipped.
+pub fn exposed_ports<'a>(
+    of_image: &'a [String],
+    spec: Option<&'a pb::ServiceSpec>,
+) -> BTreeSet<(u32, &'a str)> {
+    let parse = |item: &'a str| {
+        let (range, protocol) = item.split_once('/').unwrap_or((item, "tcp"));
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let numbers = first.parse::<u16>().ok()?..=last.parse().ok()?;
+        Some(numbers.map(move |number| (u32::from(number), protocol)))
+    };
+    let label = spec.and_then(|spec| spec.labels.get(EXPOSE_LABEL));
+    let of_service = label.into_iter().flat_map(|value| value.split(','));
+    let items = of_image.iter().map(String::as_str).chain(of_service);
+    items.filter_map(parse).flatten().take(PORTS_MAX).collect()
+}
