@@ -1,3 +1,4 @@
+mod round_trip;
 mod values;
 
 use clap::Parser;
