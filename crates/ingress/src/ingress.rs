@@ -16,8 +16,8 @@ use tokio_util::task::TaskTracker;
 use crate::counters::{RouteRequests, StatusCounters};
 use crate::limits::Limits;
 use crate::memory::{self, Admission, MemoryLimit};
-use crate::request::Logins;
-use crate::table::Table;
+use crate::request::auth::Logins;
+use crate::shared::Shared;
 use crate::{Backends, Config, access_log, client, lock, reply, tls};
 
 /// More than any listener's queue holds; a flood of new connections cannot keep a retiring process accepting.
@@ -44,51 +44,6 @@ pub struct Options {
 
 #[derive(Clone)]
 pub struct Ingress(Arc<Shared>);
-
-/// What all connections have in common.
-pub struct Shared {
-    pub backends: Arc<dyn Backends>,
-    pub node: String,
-    pub limits: Limits,
-    pub log: Option<access_log::Writer>,
-    pub tls: tls::Settings,
-    pub logins: Logins,
-    /// One permit for each request that waits for a task.
-    pub waiting: Arc<Semaphore>,
-    pub compressors: Arc<Semaphore>,
-    pub upload_budget: Arc<memory::UploadBudget>,
-    /// Counts the requests that matched no route.
-    pub unrouted: StatusCounters,
-    pub local_tasks_address: Option<IpAddr>,
-    pub retiring: CancellationToken,
-    /// The token's state, without its lock.
-    is_retiring: AtomicBool,
-    table: Mutex<Arc<Table>>,
-    /// Held while the next table is made, which requests do not wait for.
-    configuring: Mutex<()>,
-    admission: Option<Mutex<Admission>>,
-    listeners: AtomicUsize,
-    /// Listeners and connections.
-    running: TaskTracker,
-}
-
-impl Shared {
-    pub fn table(&self) -> Arc<Table> {
-        lock(&self.table).clone()
-    }
-
-    /// Whether there is enough memory for more connections and streams.
-    pub fn has_room(&self) -> bool {
-        self.admission.as_ref().is_none_or(|admission| {
-            let listeners = self.listeners.load(Ordering::Relaxed);
-            lock(admission).has_room(self.running.len().saturating_sub(listeners))
-        })
-    }
-
-    pub fn is_retiring(&self) -> bool {
-        self.is_retiring.load(Ordering::Acquire)
-    }
-}
 
 impl Ingress {
     pub fn new(backends: Arc<dyn Backends>, options: Options) -> Self {
@@ -202,6 +157,6 @@ impl Ingress {
     }
 
     fn start(&self, socket: TcpStream, scheme: Scheme) {
-        self.0.running.spawn(client::serve(self.0.clone(), socket, scheme));
+        self.0.running.spawn(client::connection::serve(self.0.clone(), socket, scheme));
     }
 }

@@ -18,6 +18,7 @@ mod limits;
 mod memory;
 mod reply;
 mod request;
+mod shared;
 mod table;
 mod task;
 #[cfg(test)]

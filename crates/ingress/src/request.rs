@@ -1,8 +1,9 @@
 //! Decides what becomes of a request: a page of ours, or a task's response.
 
-mod auth;
+pub mod auth;
 mod body;
 mod forward;
+pub mod framing;
 pub mod header_case;
 pub mod headers;
 pub mod hook;
@@ -15,7 +16,6 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 
 use self::auth::Login;
-pub use self::auth::Logins;
 pub use self::body::RequestBody;
 use self::headers::Visitor;
 use self::path::Path;

@@ -187,7 +187,7 @@ fn own_headers(route: &Route, headers: &BTreeMap<String, String>) -> Vec<OwnHead
         // HTTP/2 allows no space around a value.
         let value = value.trim_ascii();
         let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
-        let header = header.filter(|(name, _)| !crate::request::headers::is_framing(name));
+        let header = header.filter(|(name, _)| !crate::request::framing::is_framing(name));
         if header.is_none() {
             tracing::warn!(host = route.host, header = name, "a route cannot set this header");
         }

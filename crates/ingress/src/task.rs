@@ -32,9 +32,9 @@ use self::http2::Http2;
 use self::upload::UploadBody;
 pub use self::upload::{Fault, Upload};
 use crate::client::{Client, Responder};
-use crate::ingress::Shared;
 use crate::reply::{Page, Record, Silence};
 use crate::request::header_case;
+use crate::shared::Shared;
 use crate::table::Entry;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(20);

@@ -62,7 +62,8 @@ pub use task_stream::TaskStream;
 pub use tls::{BoxStream, Handshake, IdentityTls, MeshStream, MeshTls};
 
 use self::core::Core;
-use self::listener::{Leads, Listener};
+use self::listener::Listener;
+use self::ports::Leads;
 use crate::metrics;
 
 /// A running mesh; clones share it. It stops, connections included, when the

@@ -11,8 +11,8 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use super::proxy_header::{self, Parsed};
 use super::stream::Rewound;
-use crate::ingress::Shared;
 use crate::request::host;
+use crate::shared::Shared;
 use crate::tls::Identity;
 use crate::{Connection, Scheme};
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use http::header::{self, Entry};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
+use super::framing::is_hop_by_hop;
 use crate::client::Client;
 use crate::table::{OwnHeader, Table};
 
@@ -86,25 +87,6 @@ pub fn media_type(headers: &HeaderMap) -> &[u8] {
 /// Not gRPC-Web, which is made for HTTP/1.1.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     matches!(media_type(headers).strip_prefix(b"application/grpc"), Some([] | [b'+', ..]))
-}
-
-fn is_hop_by_hop(name: &str) -> bool {
-    matches!(
-        name,
-        "connection"
-            | "keep-alive"
-            | "proxy-authenticate"
-            | "proxy-authorization"
-            | "proxy-connection"
-            | "te"
-            | "transfer-encoding"
-            | "upgrade"
-    )
-}
-
-/// Whether a wrong value would make two ends disagree on where a message ends.
-pub fn is_framing(name: &HeaderName) -> bool {
-    name == header::CONTENT_LENGTH || is_hop_by_hop(name.as_str())
 }
 
 /// RFC 9110, section 7.6.1.

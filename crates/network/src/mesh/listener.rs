@@ -15,19 +15,10 @@ use tokio_util::sync::CancellationToken;
 use super::core::Core;
 use super::dial::{self, Leg};
 use super::inbox::Inbox;
-use super::ports::{Port, Protocol, Source};
+use super::ports::{Leads, Port, Protocol};
 use super::socket::{self, guard_client, reset_on_close};
 use super::{datagrams, host, relay};
 use crate::restart::restart_on_panic;
-
-/// Where a port leads.
-#[derive(Debug, Clone)]
-pub(super) enum Leads {
-    /// To the backends of a published port, in turn.
-    Balanced,
-    /// To this port of one task here.
-    Task { task_id: String, target: u16, source: Source },
-}
 
 /// A port for as long as clients may use it. Connections outlive it.
 pub(super) struct Listener {

@@ -49,3 +49,12 @@ impl fmt::Display for Port {
         }
     }
 }
+
+/// Where a port leads.
+#[derive(Debug, Clone)]
+pub(super) enum Leads {
+    /// To the backends of a published port, in turn.
+    Balanced,
+    /// To this port of one task here.
+    Task { task_id: String, target: u16, source: Source },
+}

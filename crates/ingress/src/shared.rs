@@ -1,0 +1,61 @@
+//! The state that all connections of the proxy share.
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::counters::StatusCounters;
+use crate::limits::Limits;
+use crate::memory::{self, Admission};
+use crate::request::auth::Logins;
+use crate::table::Table;
+use crate::{Backends, access_log, lock, tls};
+
+/// What all connections have in common.
+pub struct Shared {
+    pub backends: Arc<dyn Backends>,
+    pub node: String,
+    pub limits: Limits,
+    pub log: Option<access_log::Writer>,
+    pub tls: tls::Settings,
+    pub logins: Logins,
+    /// One permit for each request that waits for a task.
+    pub waiting: Arc<Semaphore>,
+    pub compressors: Arc<Semaphore>,
+    pub upload_budget: Arc<memory::UploadBudget>,
+    /// Counts the requests that matched no route.
+    pub unrouted: StatusCounters,
+    pub local_tasks_address: Option<IpAddr>,
+    pub retiring: CancellationToken,
+    /// The token's state, without its lock.
+    pub is_retiring: AtomicBool,
+    pub table: Mutex<Arc<Table>>,
+    /// Held while the next table is made, which requests do not wait for.
+    pub configuring: Mutex<()>,
+    pub admission: Option<Mutex<Admission>>,
+    pub listeners: AtomicUsize,
+    /// Listeners and connections.
+    pub running: TaskTracker,
+}
+
+impl Shared {
+    pub fn table(&self) -> Arc<Table> {
+        lock(&self.table).clone()
+    }
+
+    /// Whether there is enough memory for more connections and streams.
+    pub fn has_room(&self) -> bool {
+        self.admission.as_ref().is_none_or(|admission| {
+            let listeners = self.listeners.load(Ordering::Relaxed);
+            lock(admission).has_room(self.running.len().saturating_sub(listeners))
+        })
+    }
+
+    pub fn is_retiring(&self) -> bool {
+        self.is_retiring.load(Ordering::Acquire)
+    }
+}
