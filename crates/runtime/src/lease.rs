@@ -40,6 +40,30 @@ pub fn now_ms() -> u64 {
         .map_or(0, |now| whole(now.tv_sec()) * 1000 + whole(now.tv_nsec()) / 1_000_000)
 }
 
+/// A point in time, in milliseconds since the boot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Moment(pub u64);
+
+impl Moment {
+    pub fn now() -> Self {
+        Self(now_ms())
+    }
+
+    /// So long ago, or at the boot.
+    pub fn ago(ms: u64) -> Self {
+        Self(now_ms().saturating_sub(ms))
+    }
+
+    pub fn since_boot_ms(self) -> u64 {
+        self.0
+    }
+
+    /// How long ago that was.
+    pub fn elapsed_ms(self) -> u64 {
+        now_ms().saturating_sub(self.0)
+    }
+}
+
 /// Replaces the file in one step. Not synced: after a power cut nothing runs that it could matter for. Blocking.
 pub fn write(file: &Path, renewed_ms: u64) -> io::Result<()> {
     file.parent().map_or(Ok(()), fs::create_dir_all)?;

@@ -21,6 +21,7 @@ mod checked;
 mod copier;
 mod device;
 mod entering;
+mod error;
 mod executor;
 mod first;
 #[cfg(test)]
@@ -181,7 +182,8 @@ pub fn main() -> ExitCode {
         hold();
     }
     cluster_daemon::panics::record_with_parent("shim");
-    let run = Options::parse(std::env::args_os().skip(1)).and_then(|options| setup::run(&options));
+    let run = Options::parse(std::env::args_os().skip(1))
+        .and_then(|options| setup::run(&options).map_err(|error| error.to_string()));
     match run {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {

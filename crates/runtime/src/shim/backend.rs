@@ -12,6 +12,7 @@ use nix::unistd::{Uid, fchown};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::error::{Context as _, ShimError};
 use crate::cgroup::Hierarchies;
 use crate::exec::TerminalSize;
 use crate::process::ProcessId;
@@ -62,25 +63,21 @@ pub struct Handle {
 
 impl Handle {
     /// Mounts the root and creates the container up to its command; gives the first process.
-    pub fn create(&self, stdio: Stdio) -> Result<u32, String> {
+    pub fn create(&self, stdio: Stdio) -> Result<u32, ShimError> {
         let root = rootfs::mount_overlay(&self.folder, &self.spec.image.layers)
-            .map_err(|error| format!("mount the image's layers: {error}"))?;
-        fs::create_dir(self.folder.join("rt"))
-            .map_err(|error| format!("make the backend's folder: {error}"))?;
+            .context("mount the image's layers")?;
+        fs::create_dir(self.folder.join("rt")).context("make the backend's folder")?;
         if self.spec.makes_volumes() {
             helper::run_for(VOLUMES_PATIENCE, &[], || self.make_volumes(&root))?;
         }
         let console = self.spec.options.tty.then(|| Console::open(&self.console));
-        let console = console.transpose().map_err(|error| format!("make a terminal: {error}"))?;
-        let output =
-            stdio.stdout.try_clone().map_err(|error| format!("open the output: {error}"))?;
+        let console = console.transpose().context("make a terminal")?;
+        let output = stdio.stdout.try_clone().context("open the output")?;
         let created = self.create_in(&root, stdio, console.as_ref());
         checked::let_go(&self.held_binds());
         let pid = created?;
         if let Some(console) = console {
-            console
-                .copy_to(&self.folder, output)
-                .map_err(|error| format!("take over the terminal: {error}"))?;
+            console.copy_to(&self.folder, output).context("take over the terminal")?;
         }
         Ok(pid)
     }
@@ -90,18 +87,16 @@ impl Handle {
         root: &Path,
         stdio: Stdio,
         console: Option<&Console>,
-    ) -> Result<u32, String> {
+    ) -> Result<u32, ShimError> {
         let keep = [stdio.stdin.as_raw_fd(), stdio.stdout.as_raw_fd(), stdio.stderr.as_raw_fd()];
         match self.backend {
             Backend::Libcontainer => helper::run(&keep, || {
                 let (confinement, devices) = self.prepare(root, &stdio)?;
                 let pid =
                     youki::create(&self.folder, &self.runtime_id, stdio, confinement, console)?;
-                self.limit_devices(&devices)
-                    .map_err(|error| format!("limit the container's devices: {error}"))?;
+                self.limit_devices(&devices).context("limit the container's devices")?;
                 if self.spec.netns.is_none() && self.spec.options.beside.is_none() {
-                    sys::raise_loopback(pid)
-                        .map_err(|error| format!("bring up the container's loopback: {error}"))?;
+                    sys::raise_loopback(pid).context("bring up the container's loopback")?;
                 }
                 Ok(pid)
             }),
@@ -113,7 +108,7 @@ impl Handle {
     }
 
     /// Executes the command.
-    pub fn start(&self) -> Result<(), String> {
+    pub fn start(&self) -> Result<(), ShimError> {
         match self.backend {
             Backend::Libcontainer => {
                 helper::run(&[], || youki::start(&self.folder, &self.runtime_id))
@@ -131,11 +126,11 @@ impl Handle {
         terminal: Option<&TerminalRequest>,
         stdio: Stdio,
         group: Option<&Group>,
-    ) -> Result<u32, String> {
+    ) -> Result<u32, ShimError> {
         let console = terminal.map(|terminal| terminal.console.as_path());
         let size = terminal.map(|terminal| terminal.size);
         let door = group.map(Group::door).transpose();
-        let door = door.map_err(|error| format!("open the cgroup of the exec: {error}"))?;
+        let door = door.context("open the cgroup of the exec")?;
         let mut keep =
             vec![stdio.stdin.as_raw_fd(), stdio.stdout.as_raw_fd(), stdio.stderr.as_raw_fd()];
         keep.extend(door.as_ref().map(AsRawFd::as_raw_fd));
@@ -143,8 +138,7 @@ impl Handle {
             Backend::Libcontainer => helper::run(&keep, || {
                 let (process, confinement) = self.process(init.pid, request, size, &stdio)?;
                 let spec = json!({"ociVersion": "1.0.2", "process": process});
-                let spec = serde_json::from_value(spec)
-                    .map_err(|error| format!("describe the process: {error}"))?;
+                let spec = serde_json::from_value(spec).context("describe the process")?;
                 let role = if request.kept { Role::KeptExec } else { Role::Exec };
                 let cgroup = self.hierarchies.at(&self.cgroup);
                 let ulimits = &self.spec.options.ulimits;
@@ -156,8 +150,7 @@ impl Handle {
                 let path = self.folder.join("exec.json");
                 let written = helper::run(&keep, || {
                     let (process, _) = self.process(init.pid, request, size, &stdio)?;
-                    write_json(&path, &process, false)
-                        .map_err(|error| format!("write the process file: {error}"))
+                    write_json(&path, &process, false).context("write the process file")
                 });
                 let started = written.and_then(|()| {
                     let streams = Streams { stdio, console };
@@ -169,7 +162,7 @@ impl Handle {
         }
     }
 
-    fn make_volumes(&self, root_path: &Path) -> Result<(), String> {
+    fn make_volumes(&self, root_path: &Path) -> Result<(), ShimError> {
         let root = open_root(root_path)?;
         let Ok(identity) = root.identify(self.user(None), &[]) else {
             // Refused soon, and no volume shall be somebody else's for it.
@@ -185,13 +178,13 @@ impl Handle {
                 is_own: no_copy && self.spec.user.is_some(),
             };
             volume::make(&host_path, &target, &root, fill)
-                .map_err(|error| format!("make the volume for {}: {error}", target.display()))?;
+                .context(format_args!("make the volume for {}", target.display()))?;
         }
         self.make_places()
     }
 
     /// Folders in volumes that are mounted read-only, for what is mounted there: later they cannot be made.
-    fn make_places(&self) -> Result<(), String> {
+    fn make_places(&self) -> Result<(), ShimError> {
         let mounts = self.mounts();
         for inner in &mounts {
             let around = mounts.iter().filter(|outer| inner.target() != outer.target()).filter_map(
@@ -203,9 +196,8 @@ impl Handle {
             };
             let is_file = matches!(inner, Mount::Bind { source, .. } if source.is_file());
             if let Some(below) = below.to_str().filter(|_| !is_file) {
-                within::open(host_path, below).map_err(|error| {
-                    format!("make a place for {}: {error}", inner.target().display())
-                })?;
+                within::open(host_path, below)
+                    .context(format_args!("make a place for {}", inner.target().display()))?;
             }
         }
         Ok(())
@@ -213,16 +205,18 @@ impl Handle {
 
     /// Everything that needs the mounted root: the user, the working folder, the OCI spec.
     /// Also gives its rules about devices.
-    fn prepare(&self, root_path: &Path, stdio: &Stdio) -> Result<(Confinement, Value), String> {
+    fn prepare(&self, root_path: &Path, stdio: &Stdio) -> Result<(Confinement, Value), ShimError> {
         let root = open_root(root_path)?;
         let options = &self.spec.options;
         if (options.init || options.attended) && self.backend == Backend::Runc {
-            return Err("runc has no first process of its own; use libcontainer".to_owned());
+            return Err(ShimError::refused(
+                "runc has no first process of its own; use libcontainer",
+            ));
         }
         if !options.secret_env.is_empty() && self.backend == Backend::Runc {
-            return Err(
-                "runc has variables only from a file on the disk; use libcontainer".to_owned()
-            );
+            return Err(ShimError::refused(
+                "runc has variables only from a file on the disk; use libcontainer",
+            ));
         }
         refusal::find(&self.spec)?;
         let mut identity = root.identify(self.user(None), &options.groups)?;
@@ -234,10 +228,10 @@ impl Handle {
         let (mut places, mut mounts) = (Places::of(root_path), self.mounts());
         checked::hold(&mut mounts, &options.checked_binds, &self.held_binds())?;
         let cwd = oci::working_folder(&self.spec);
-        let told = |reason| format!("make the working folder {}: {reason}", cwd.display());
-        let folder = places.follow(&cwd).map_err(told)?;
-        root.make_folders(&folder).map_err(|error| told(error.to_string()))?;
-        root.make_mtab().map_err(|error| format!("make /etc/mtab: {error}"))?;
+        let action = format!("make the working folder {}", cwd.display());
+        let folder = places.follow(&cwd).context(&action)?;
+        root.make_folders(&folder).context(&action)?;
+        root.make_mtab().context("make /etc/mtab")?;
         for mount in &mut mounts {
             places.settle(mount)?;
         }
@@ -248,7 +242,7 @@ impl Handle {
             Template { devices: &devices, ..self.template(&identity, root_path, &mounts) };
         let mut config = template.config();
         write_json(&self.folder.join("config.json"), &config, false)
-            .map_err(|error| format!("write the OCI spec: {error}"))?;
+            .context("write the OCI spec")?;
         let rules = config["linux"]["resources"]["devices"].take();
         Ok((Confinement { brings_dev, ..template.confinement()? }, rules))
     }
@@ -272,18 +266,20 @@ impl Handle {
         request: &ExecRequest,
         terminal: Option<TerminalSize>,
         stdio: &Stdio,
-    ) -> Result<(Value, Confinement), String> {
+    ) -> Result<(Value, Confinement), ShimError> {
         // The container's own view of its root, which also exists for a shim that adopted it.
         let root_path = PathBuf::from(format!("/proc/{init}/root"));
-        let root = Root::open(&root_path)
-            .map_err(|error| format!("open the container's root: {error}"))?;
+        let root = Root::open(&root_path).context("open the container's root")?;
         let identity =
             root.identify(self.user(request.user.as_deref()), &self.spec.options.groups)?;
         give_streams(stdio, identity.uid)?;
         if let Some(folder) = &request.workdir
             && !root.folder(folder).is_ok_and(|found| found.is_some())
         {
-            return Err(format!("the container has no folder {}", folder.display()));
+            return Err(ShimError::Refused(format!(
+                "the container has no folder {}",
+                folder.display()
+            )));
         }
         let template = self.template(&identity, &root_path, &[]);
         Ok((template.exec_process(request, terminal), template.confinement()?))
@@ -324,17 +320,17 @@ impl Handle {
 
 /// `/dev/stdout` of the container is opened through `/proc`, so its user must own the streams. Devices such as
 /// `/dev/null` are the machine's.
-fn give_streams(stdio: &Stdio, uid: u32) -> Result<(), String> {
+fn give_streams(stdio: &Stdio, uid: u32) -> Result<(), ShimError> {
     for stream in [&stdio.stdin, &stdio.stdout, &stdio.stderr] {
         let given = fstat(stream).and_then(|stat| match stat.st_uid == uid || stat.st_rdev != 0 {
             true => Ok(()),
             false => fchown(stream, Some(Uid::from_raw(uid)), None),
         });
-        given.map_err(|errno| format!("give the streams to user {uid}: {errno}"))?;
+        given.context(format_args!("give the streams to user {uid}"))?;
     }
     Ok(())
 }
 
-fn open_root(path: &Path) -> Result<Root, String> {
-    Root::open(path).map_err(|error| format!("open the root filesystem: {error}"))
+fn open_root(path: &Path) -> Result<Root, ShimError> {
+    Root::open(path).context("open the root filesystem")
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::json;
 
+use super::error::{Context as _, ShimError};
 use crate::shim::device::{Given, Node};
 
 /// Larger files are not ours to read.
@@ -82,7 +83,7 @@ pub fn add(
     names: &[&str],
     folders: &[PathBuf],
     user: (u32, u32),
-) -> Result<(), String> {
+) -> Result<(), ShimError> {
     let (mut descriptions, mut unread) = (Vec::new(), String::new());
     for path in files(folders) {
         match read(&path) {
@@ -105,10 +106,10 @@ pub fn add(
             let folders: Vec<_> = folders.iter().map(|path| path.display().to_string()).collect();
             let all: Vec<_> = known.keys().map(String::as_str).collect();
             let there = if all.is_empty() { "none".to_owned() } else { all.join(", ") };
-            return Err(format!(
+            return Err(ShimError::Refused(format!(
                 "device {name} is in no CDI file of this node ({}); there are: {there}{unread}",
                 folders.join(", ")
-            ));
+            )));
         };
         // What all devices of a file need comes once.
         if !used.contains(file) {
@@ -166,7 +167,7 @@ fn read(path: &Path) -> io::Result<Description> {
 impl Edits {
     /// What the files leave open is as the specification's own library fills it in: a device belongs to the
     /// container's user, who reads and writes it.
-    fn add_to(&self, given: &mut Given, user: (u32, u32)) -> Result<(), String> {
+    fn add_to(&self, given: &mut Given, user: (u32, u32)) -> Result<(), ShimError> {
         for device in &self.device_nodes {
             let source = device.host_path.as_ref().unwrap_or(&device.path);
             let access = match device.permissions.as_deref().unwrap_or_default() {
@@ -175,8 +176,10 @@ impl Edits {
                 access => access,
             };
             let node = Node::of(source, &device.path, access)
-                .map_err(|error| format!("device {}: {error}", source.display()))?;
-            let mut node = node.ok_or_else(|| format!("{} is not a device", source.display()))?;
+                .context(format_args!("device {}", source.display()))?;
+            let mut node = node.ok_or_else(|| {
+                ShimError::Refused(format!("{} is not a device", source.display()))
+            })?;
             node.mode = device.file_mode.unwrap_or(0o666) & 0o7777;
             node.owner = (device.uid.unwrap_or(user.0), device.gid.unwrap_or(user.1));
             given.nodes.push(node);
@@ -226,7 +229,7 @@ mod tests {
         let nodes: Vec<_> =
             given.nodes.iter().map(|node| (node.owner, node.mode, node.access.as_str())).collect();
         assert_eq!(nodes, [((33, 34), 0o666, "rwm"), ((0, 5), 0o600, "")]);
-        let refused = add(&mut given, &["v.com/gpu=2"], &folders, (0, 0)).unwrap_err();
+        let refused = add(&mut given, &["v.com/gpu=2"], &folders, (0, 0)).unwrap_err().to_string();
         assert!(refused.contains("there are: v.com/gpu=0, v.com/gpu=1; "), "{refused}");
         assert!(refused.contains("a.json cannot be read"), "{refused}");
     }

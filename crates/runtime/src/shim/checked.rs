@@ -10,11 +10,12 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
+use super::error::ShimError;
 use crate::spec::Mount;
 
 /// Mounts the sources at places in `folder`, which only this process's mount namespace sees, and has the binds begin
 /// there. [`let_go`] ends that.
-pub fn hold(mounts: &mut [Mount], checked: &[PathBuf], folder: &Path) -> Result<(), String> {
+pub fn hold(mounts: &mut [Mount], checked: &[PathBuf], folder: &Path) -> Result<(), ShimError> {
     for (number, bind) in mounts.iter_mut().enumerate() {
         let Mount::Bind { source, target, .. } = bind else { continue };
         if !checked.contains(source) {
@@ -28,7 +29,11 @@ pub fn hold(mounts: &mut [Mount], checked: &[PathBuf], folder: &Path) -> Result<
                 }
                 _ => error.to_string(),
             };
-            format!("mount {}: open {}: {why}", target.display(), source.display())
+            ShimError::Refused(format!(
+                "mount {}: open {}: {why}",
+                target.display(),
+                source.display()
+            ))
         })?;
         *source = place;
     }

@@ -18,6 +18,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::{chroot, dup2_stderr, dup2_stdin, dup2_stdout, fchdir};
 use serde_json::json;
 
+use super::error::{Context as _, ShimError};
 use crate::exec::CopyFiles;
 use crate::process::ProcessId;
 use crate::shim::group::Group;
@@ -43,9 +44,8 @@ pub fn start(
     copy: &CopyFiles,
     stdio: &Stdio,
     group: &Group,
-) -> Result<u32, String> {
-    let container = ContainerRoot::open(init, group)
-        .map_err(|error| format!("find the container's files: {error}"))?;
+) -> Result<u32, ShimError> {
+    let container = ContainerRoot::open(init, group).context("find the container's files")?;
     let child = sys::fork_and_run(|| {
         sys::reset_signals();
         let streams = dup2_stdin(&stdio.stdin)
@@ -67,7 +67,7 @@ pub fn start(
             }
         }
     });
-    child.map(i32::unsigned_abs).map_err(|error| format!("fork: {error}"))
+    child.map(i32::unsigned_abs).context("fork")
 }
 
 impl ContainerRoot {
@@ -86,27 +86,26 @@ impl ContainerRoot {
         }
     }
 
-    fn enter(&self) -> Result<(), String> {
-        (&self.cgroup).write_all(b"0").map_err(|error| format!("enter the cgroup: {error}"))?;
+    fn enter(&self) -> Result<(), ShimError> {
+        (&self.cgroup).write_all(b"0").context("enter the cgroup")?;
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)
             .and_then(|()| fchdir(&self.root))
             .and_then(|()| chroot("."))
-            .map_err(|errno| format!("enter the container: {errno}"))?;
+            .context("enter the container")?;
         let capabilities: LinuxCapabilities = serde_json::from_value(json!({
             "bounding": KEPT, "effective": KEPT, "permitted": KEPT, "inheritable": [], "ambient": [],
         }))
-        .map_err(|error| format!("name the capabilities: {error}"))?;
-        drop_privileges(&capabilities, create_syscall().as_ref())
-            .map_err(|error| format!("give up capabilities: {error}"))
+        .context("name the capabilities")?;
+        drop_privileges(&capabilities, create_syscall().as_ref()).context("give up capabilities")
     }
 }
 
-fn act(copy: &CopyFiles) -> Result<(), String> {
+fn act(copy: &CopyFiles) -> Result<(), ShimError> {
     // Not those of the standard library: they hold back what this process never gets to write.
     let file = |stream: BorrowedFd<'_>| stream.try_clone_to_owned().map(File::from);
     let (input, mut output) = file(io::stdin().as_fd())
         .and_then(|input| Ok((input, file(io::stdout().as_fd())?)))
-        .map_err(|error| format!("open the streams: {error}"))?;
+        .context("open the streams")?;
     let result = match copy {
         CopyFiles::Look { path } => end_of_links(path).map(|end| {
             let kind = match Kind::of(path) {
@@ -131,8 +130,8 @@ fn act(copy: &CopyFiles) -> Result<(), String> {
         }
     };
     let count = result.map_err(|error| match std::error::Error::source(&error) {
-        Some(cause) => format!("{error}: {cause}"),
-        None => error.to_string(),
+        Some(cause) => ShimError::Reported(format!("{error}: {cause}")),
+        None => ShimError::reported(&error),
     })?;
     if count > 0 {
         let _ = writeln!(io::stderr(), "{}", left_out(count));

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use super::error::{Context as _, ShimError};
 use crate::shim::cdi;
 
 /// What of `/dev` each container has its own of.
@@ -67,7 +68,7 @@ impl Given {
         devices: &[String],
         cdi_folders: &[PathBuf],
         user: (u32, u32),
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ShimError> {
         let mut given = Self::default();
         let mut names = Vec::new();
         for device in devices {
@@ -83,10 +84,10 @@ impl Given {
     }
 
     /// Every device of the machine.
-    pub fn everything() -> Result<Self, String> {
+    pub fn everything() -> Result<Self, ShimError> {
         let mut nodes = Vec::new();
         collect(Path::new("/dev"), Path::new("/dev"), "rwm", &mut nodes)
-            .map_err(|error| format!("list the machine's devices: {error}"))?;
+            .context("list the machine's devices")?;
         Ok(Self { nodes, ..Self::default() })
     }
 }
@@ -131,7 +132,7 @@ impl Node {
     }
 }
 
-fn by_path(text: &str) -> Result<Vec<Node>, String> {
+fn by_path(text: &str) -> Result<Vec<Node>, ShimError> {
     let mut parts = text.split(':');
     let source = Path::new(parts.next().unwrap_or_default());
     let (inside, access) = match (parts.next(), parts.next()) {
@@ -141,10 +142,12 @@ fn by_path(text: &str) -> Result<Vec<Node>, String> {
     };
     let inside = Path::new(inside.unwrap_or_else(|| source.to_str().unwrap_or_default()));
     if parts.next().is_some() || !is_access(access) {
-        return Err(format!("device `{text}`: write PATH[:PATH_INSIDE[:rwm]]"));
+        return Err(ShimError::Refused(format!("device `{text}`: write PATH[:PATH_INSIDE[:rwm]]")));
     }
     if !inside.starts_with("/dev") {
-        return Err(format!("device `{text}`: in the container it must lie below /dev"));
+        return Err(ShimError::Refused(format!(
+            "device `{text}`: in the container it must lie below /dev"
+        )));
     }
     let mut nodes = Vec::new();
     let found = if source.is_dir() {
@@ -153,11 +156,14 @@ fn by_path(text: &str) -> Result<Vec<Node>, String> {
         Node::of(source, inside, access).map(|node| nodes.extend(node))
     };
     match found {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(format!("device {} does not exist on this node", source.display()))
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(ShimError::Refused(format!(
+            "device {} does not exist on this node",
+            source.display()
+        ))),
+        Err(error) => Err(error).context(format_args!("device {}", source.display())),
+        Ok(()) if nodes.is_empty() => {
+            Err(ShimError::Refused(format!("{} is not a device", source.display())))
         }
-        Err(error) => Err(format!("device {}: {error}", source.display())),
-        Ok(()) if nodes.is_empty() => Err(format!("{} is not a device", source.display())),
         Ok(()) => Ok(nodes),
     }
 }
@@ -206,7 +212,7 @@ mod tests {
             ("/dev/null:/dev/x:rq", "PATH[:PATH_INSIDE[:rwm]]"),
             ("/etc/passwd:/dev/x", "is not a device"),
         ] {
-            let error = by_path(wrong).expect_err(wrong);
+            let error = by_path(wrong).expect_err(wrong).to_string();
             assert!(error.contains(named), "{error}");
         }
     }

@@ -25,6 +25,7 @@ use nix::unistd::{
     setsid,
 };
 
+use super::error::{Context as _, ShimError};
 use crate::cgroup::Cgroup;
 use crate::process::ProcessId;
 use crate::shim::executor::GuardedExecutor;
@@ -56,18 +57,18 @@ impl Entry<'_> {
         spec: &Spec,
         streams: Streams<'_>,
         executor: &GuardedExecutor,
-    ) -> Result<u32, String> {
-        let alone = Alone::check().map_err(|error| format!("count threads: {error}"))?;
-        let process = spec.process().as_ref().ok_or("there is no process")?;
+    ) -> Result<u32, ShimError> {
+        let alone = Alone::check().context("count threads")?;
+        let process =
+            spec.process().as_ref().ok_or_else(|| ShimError::refused("there is no process"))?;
         let has_terminal = streams.console.is_some();
         self.enter(process, streams)?;
         become_user(process)?;
-        executor.validate(spec).map_err(|error| error.to_string())?;
+        executor.validate(spec).map_err(ShimError::reported)?;
         let env = process.env().iter().flatten().filter_map(|entry| entry.split_once('='));
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        executor.setup_envs(env.collect()).map_err(|error| error.to_string())?;
-        let (reader, writer) =
-            pipe2(OFlag::O_CLOEXEC).map_err(|errno| format!("make a pipe: {errno}"))?;
+        executor.setup_envs(env.collect()).map_err(ShimError::reported)?;
+        let (reader, writer) = pipe2(OFlag::O_CLOEXEC).context("make a pipe")?;
         let child = alone.fork(|| {
             sys::close_all_except(&[writer.as_raw_fd()]);
             let begun = setsid().map_err(io::Error::from);
@@ -83,57 +84,54 @@ impl Entry<'_> {
             let _ = File::from(writer).write_all(reason.as_bytes());
             1
         });
-        let child = child.map_err(|error| format!("fork: {error}"))?;
+        let child = child.context("fork")?;
         let mut reason = String::new();
         let told = File::from(reader).read_to_string(&mut reason);
-        told.map_err(|error| format!("wait for the execution: {error}"))?;
+        told.context("wait for the execution")?;
         if reason.is_empty() {
             return Ok(child.unsigned_abs());
         }
         let _ = waitpid(Pid::from_raw(child), None);
-        Err(reason)
+        Err(ShimError::Reported(reason))
     }
 
     /// As root of the machine, up to the container's files.
-    fn enter(self, process: &Process, streams: Streams<'_>) -> Result<(), String> {
+    fn enter(self, process: &Process, streams: Streams<'_>) -> Result<(), ShimError> {
         let pid = self.init.pid;
         let open = |name: &&str| File::open(format!("/proc/{pid}/ns/{name}"));
         let namespaces: Vec<File> = NAMESPACES
             .iter()
             .map(open)
             .collect::<io::Result<_>>()
-            .map_err(|error| format!("find the container's namespaces: {error}"))?;
+            .context("find the container's namespaces")?;
         // After that: its number may be another's by now.
         if !self.init.is_alive() {
-            return Err("the container has ended".to_owned());
+            return Err(ShimError::refused("the container has ended"));
         }
         let console = streams.console.map(UnixStream::connect).transpose();
-        let console = console.map_err(|error| format!("hand over the terminal: {error}"))?;
+        let console = console.context("hand over the terminal")?;
         if let Some(score) = process.oom_score_adj() {
             fs::write("/proc/self/oom_score_adj", score.to_string())
-                .map_err(|error| format!("set the score for the OOM killer: {error}"))?;
+                .context("set the score for the OOM killer")?;
         }
         self.ulimits.iter().try_for_each(refusal::set_limit)?;
         if let Some(profile) = process.apparmor_profile() {
             // Holds for the next program that is executed, by us or by a child.
             apply_profile(profile)
-                .map_err(|error| format!("take on the AppArmor profile {profile}: {error}"))?;
+                .context(format_args!("take on the AppArmor profile {profile}"))?;
         }
-        self.cgroup.enter(pid).map_err(|error| format!("enter the cgroup: {error}"))?;
+        self.cgroup.enter(pid).context("enter the cgroup")?;
         if let Some(mut door) = self.door {
-            door.write_all(b"0")
-                .map_err(|error| format!("enter the cgroup of the exec: {error}"))?;
+            door.write_all(b"0").context("enter the cgroup of the exec")?;
         }
         for namespace in &namespaces {
-            setns(namespace, CloneFlags::empty())
-                .map_err(|errno| format!("enter the container: {errno}"))?;
+            setns(namespace, CloneFlags::empty()).context("enter the container")?;
         }
         match console {
             // Closes the socket.
             Some(console) => tty::setup_console(&*create_syscall(), console.into_raw_fd(), false)
-                .map_err(|error| format!("make a terminal: {error}")),
-            None => take_streams(&streams.stdio)
-                .map_err(|errno| format!("take over the streams: {errno}")),
+                .context("make a terminal"),
+            None => take_streams(&streams.stdio).context("take over the streams"),
         }
     }
 }
@@ -145,12 +143,11 @@ fn take_streams(stdio: &Stdio) -> nix::Result<()> {
 }
 
 /// Keeps all capabilities, with which the executor makes the filter before it gives them up.
-fn become_user(process: &Process) -> Result<(), String> {
-    let told = |what: &'static str| move |errno: nix::Error| format!("{what}: {errno}");
+fn become_user(process: &Process) -> Result<(), ShimError> {
     // Others in the container may not look at what it has open.
-    prctl::set_dumpable(false).map_err(told("close this process's memory"))?;
+    prctl::set_dumpable(false).context("close this process's memory")?;
     if process.no_new_privileges() == Some(true) {
-        prctl::set_no_new_privs().map_err(told("renounce new privileges"))?;
+        prctl::set_no_new_privs().context("renounce new privileges")?;
     }
     let user = process.user();
     umask(Mode::from_bits_truncate(user.umask().unwrap_or(0o022)));
@@ -159,15 +156,14 @@ fn become_user(process: &Process) -> Result<(), String> {
     let entered = std::env::set_current_dir(folder);
     let groups: Vec<Gid> =
         user.additional_gids().iter().flatten().map(|gid| Gid::from_raw(*gid)).collect();
-    setgroups(&groups).map_err(told("take on the user's groups"))?;
+    setgroups(&groups).context("take on the user's groups")?;
     let (uid, gid) = (Uid::from_raw(user.uid()), Gid::from_raw(user.gid()));
     prctl::set_keepcaps(true)
         .and_then(|()| setresgid(gid, gid, gid))
         .and_then(|()| setresuid(uid, uid, uid))
-        .map_err(told("become the user"))?;
+        .context("become the user")?;
     // A plain user has them, but not in effect.
-    reset_effective(&*create_syscall())
-        .map_err(|error| format!("keep capabilities for the filter: {error}"))?;
+    reset_effective(&*create_syscall()).context("keep capabilities for the filter")?;
     entered
         .or_else(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => std::env::set_current_dir(folder),
@@ -176,5 +172,5 @@ fn become_user(process: &Process) -> Result<(), String> {
         // None is outside of the root.
         .and_then(|()| std::env::current_dir())
         .map(drop)
-        .map_err(|error| format!("enter the folder {}: {error}", folder.display()))
+        .context(format_args!("enter the folder {}", folder.display()))
 }

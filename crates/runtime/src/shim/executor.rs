@@ -20,6 +20,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::signal::SigSet;
 use nix::unistd::{AccessFlags, execve, faccessat};
 
+use super::error::{Context as _, ShimError};
 use crate::error::{NOT_EXECUTABLE, NOT_IN_IMAGE};
 use crate::exec::TerminalSize;
 use crate::shim::places::GIVEN_DEV;
@@ -82,47 +83,45 @@ impl GuardedExecutor {
 
     /// Signals to a first process of ours wait until it looks at them. The kernel would drop those that
     /// come between the start and that moment, and who asked a container to end would wait in vain.
-    fn hold_signals(&self) -> Result<(), String> {
+    fn hold_signals(&self) -> Result<(), ShimError> {
         let is_ours = self.confinement.init || self.confinement.attended;
         if self.role != Role::Init || !is_ours {
             return Ok(());
         }
-        SigSet::all().thread_block().map_err(|errno| format!("hold signals back: {errno}"))
+        SigSet::all().thread_block().context("hold signals back")
     }
 
     /// What the machine mounts later is not for the container: a disk below a bound folder would appear in it, and
     /// writable. libcontainer does not heed what single mounts say of that. If it made all private before it mounts
     /// anything, it would hold on to what the machine unmounts meanwhile.
-    fn part_from_machine(&self) -> Result<(), String> {
+    fn part_from_machine(&self) -> Result<(), ShimError> {
         if self.role != Role::Init {
             return Ok(());
         }
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
-            .map_err(|errno| format!("part from the machine's mounts: {errno}"))?;
+            .context("part from the machine's mounts")?;
         if self.confinement.brings_dev {
-            mount(Some(GIVEN_DEV), "/dev", none, MsFlags::MS_MOVE, none)
-                .map_err(|errno| format!("mount /dev: {errno}"))?;
+            mount(Some(GIVEN_DEV), "/dev", none, MsFlags::MS_MOVE, none).context("mount /dev")?;
         }
         Ok(())
     }
 
     /// Makes the working folder if need be, as runc does: a volume may not have it yet.
-    fn enter_folder(&self) -> Result<(), String> {
+    fn enter_folder(&self) -> Result<(), ShimError> {
         if self.role != Role::Init {
             return Ok(());
         }
         let folder = &self.confinement.folder;
-        enter(folder)
-            .map_err(|error| format!("enter the working folder {}: {error}", folder.display()))
+        enter(folder).context(format_args!("enter the working folder {}", folder.display()))
     }
 
-    fn confine(&self) -> Result<(), String> {
+    fn confine(&self) -> Result<(), ShimError> {
         if let Some(filter) = &self.confinement.filter {
-            filter.install().map_err(|error| format!("install the system call filter: {error}"))?;
+            filter.install().context("install the system call filter")?;
         }
         drop_privileges(&self.confinement.capabilities, create_syscall().as_ref())
-            .map_err(|error| format!("give up capabilities: {error}"))
+            .context("give up capabilities")
     }
 }
 
@@ -134,7 +133,7 @@ impl Executor for GuardedExecutor {
                 let _ = writeln!(io::stderr(), "{reason}");
                 std::process::exit(NOT_FOUND);
             }
-            Err(reason) => return Err(ExecutorError::Other(reason)),
+            Err(reason) => return Err(ExecutorError::Other(reason.to_string())),
         };
         // Not confined is not executed.
         if self.confinement.filter.is_some() && !sys::is_filtered() {
@@ -176,8 +175,7 @@ impl Executor for GuardedExecutor {
     /// there. libcontainer's own check looks only at the mode bits of others, and so refuses programs
     /// that root alone may execute.
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        let settled =
-            settle_terminal(spec).map_err(|error| format!("set up the terminal: {error}"));
+        let settled = settle_terminal(spec).context("set up the terminal");
         let parted = settled.and_then(|()| self.part_from_machine());
         let entered = parted.and_then(|()| self.enter_folder());
         let held = entered.and_then(|()| self.hold_signals());
@@ -189,7 +187,7 @@ impl Executor for GuardedExecutor {
                 program::check(path, self.confinement.bounding.as_deref())
             }
         });
-        checked.map_err(ExecutorValidationError::ArgValidationError)
+        checked.map_err(|error| ExecutorValidationError::ArgValidationError(error.to_string()))
     }
 }
 
@@ -235,24 +233,26 @@ fn settle_terminal(spec: &Spec) -> io::Result<()> {
 }
 
 /// The program's path and its arguments, as this user finds them in this root.
-fn command(spec: &Spec) -> Result<(CString, Vec<CString>), String> {
-    let process = spec.process().as_ref().ok_or("there is no process")?;
+fn command(spec: &Spec) -> Result<(CString, Vec<CString>), ShimError> {
+    let process =
+        spec.process().as_ref().ok_or_else(|| ShimError::refused("there is no process"))?;
     let args = process.args().as_deref().unwrap_or_default();
-    let program = args.first().ok_or("there is no command")?;
+    let program = args.first().ok_or_else(|| ShimError::refused("there is no command"))?;
     let variables = process.env().iter().flatten();
     let path =
         variables.filter_map(|entry| entry.strip_prefix("PATH=")).next_back().unwrap_or_default();
     let found: Vec<PathBuf> = candidates(program, path).filter(|path| is_file(path)).collect();
     if found.is_empty() {
-        return Err(format!("`{program}` {NOT_IN_IMAGE}"));
+        return Err(ShimError::Refused(format!("`{program}` {NOT_IN_IMAGE}")));
     }
     let may =
         |path: &PathBuf| faccessat(AT_FDCWD, path, AccessFlags::X_OK, AtFlags::AT_EACCESS).is_ok();
     let Some(path) = found.into_iter().find(may) else {
-        return Err(format!("`{program}` {NOT_EXECUTABLE}"));
+        return Err(ShimError::Refused(format!("`{program}` {NOT_EXECUTABLE}")));
     };
     let text = |bytes: &[u8]| {
-        CString::new(bytes).map_err(|_| format!("`{program}` has an argument with a NUL byte"))
+        CString::new(bytes)
+            .map_err(|_| ShimError::Refused(format!("`{program}` has an argument with a NUL byte")))
     };
     let args = args.iter().map(|arg| text(arg.as_bytes())).collect::<Result<_, _>>()?;
     Ok((text(path.as_os_str().as_bytes())?, args))
@@ -309,9 +309,17 @@ mod tests {
     #[test]
     fn the_program_is_found_as_a_shell_would() {
         assert!(command(&spec("/bin/sh")).is_ok());
-        assert!(command(&spec("no-such-program")).expect_err("absent").contains("no-such-program"));
         assert!(
-            command(&spec("/etc/passwd")).expect_err("no program").contains("may not be executed")
+            command(&spec("no-such-program"))
+                .expect_err("absent")
+                .to_string()
+                .contains("no-such-program")
+        );
+        assert!(
+            command(&spec("/etc/passwd"))
+                .expect_err("no program")
+                .to_string()
+                .contains("may not be executed")
         );
     }
 }

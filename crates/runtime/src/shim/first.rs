@@ -11,6 +11,7 @@ use nix::errno::Errno;
 use nix::sys::signal::{SigSet, kill};
 use nix::unistd::{Pid, alarm};
 
+use super::error::{Context as _, ShimError};
 use crate::shim::apparmor;
 use crate::sys;
 
@@ -23,15 +24,15 @@ const NOBODY_CAME: i32 = 124;
 pub fn stand_by(
     profile: Option<&str>,
     command: impl FnOnce() -> i32,
-) -> Result<Infallible, String> {
+) -> Result<Infallible, ShimError> {
     // Before the fork, so that no end is missed.
     let all = SigSet::all();
-    all.thread_block().map_err(|errno| format!("block signals: {errno}"))?;
+    all.thread_block().context("block signals")?;
     let child = sys::fork_and_run(|| {
         sys::reset_signals();
         command()
     });
-    let child = child.map_err(|error| format!("fork: {error}"))?;
+    let child = child.context("fork")?;
     apparmor::take_on(profile);
     // Whatever the setup left open is the machine's.
     sys::close_all_except(&[]);
@@ -49,16 +50,16 @@ pub fn stand_by(
             }
             Ok(_) => {}
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(format!("wait for signals: {error}")),
+            Err(error) => return Err(error).context("wait for signals"),
         }
     }
 }
 
 /// In place of a command that an exec is to run: collects what ends, until it is asked to end or was alone
 /// for too long.
-pub fn await_company(profile: Option<&str>) -> Result<Infallible, String> {
+pub fn await_company(profile: Option<&str>) -> Result<Infallible, ShimError> {
     apparmor::take_on(profile);
-    SigSet::all().thread_block().map_err(|errno| format!("block signals: {errno}"))?;
+    SigSet::all().thread_block().context("block signals")?;
     sys::close_all_except(&[libc::STDERR_FILENO]);
     let _ = nix::sys::prctl::set_name(c"keeper");
     alarm::set(ALONE_MAX_S);
@@ -78,7 +79,7 @@ pub fn await_company(profile: Option<&str>) -> Result<Infallible, String> {
             }
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(format!("wait for signals: {error}")),
+            Err(error) => return Err(error).context("wait for signals"),
         }
     }
 }

@@ -13,6 +13,8 @@ use nix::unistd::{Pid, pipe2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::error::{Context as _, ShimError};
+
 /// A setup that takes longer is stuck.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Longest answer of a helper.
@@ -24,8 +26,8 @@ const MAX_ANSWER: usize = 64 << 10;
 /// keeps it until its command is executed.
 pub fn run<T: Serialize + DeserializeOwned>(
     keep: &[RawFd],
-    work: impl FnOnce() -> Result<T, String>,
-) -> Result<T, String> {
+    work: impl FnOnce() -> Result<T, ShimError>,
+) -> Result<T, ShimError> {
     run_for(PATIENCE, keep, work)
 }
 
@@ -33,14 +35,12 @@ pub fn run<T: Serialize + DeserializeOwned>(
 pub fn run_for<T: Serialize + DeserializeOwned>(
     patience: Duration,
     keep: &[RawFd],
-    work: impl FnOnce() -> Result<T, String>,
-) -> Result<T, String> {
-    let (reader, writer) =
-        pipe2(nix::fcntl::OFlag::O_CLOEXEC).map_err(|errno| format!("make a pipe: {errno}"))?;
+    work: impl FnOnce() -> Result<T, ShimError>,
+) -> Result<T, ShimError> {
+    let (reader, writer) = pipe2(nix::fcntl::OFlag::O_CLOEXEC).context("make a pipe")?;
     let mut keep = keep.to_vec();
     keep.push(writer.as_raw_fd());
-    let child = crate::sys::fork_and_run(|| answer(&keep, &writer, work))
-        .map_err(|error| format!("fork: {error}"))?;
+    let child = crate::sys::fork_and_run(|| answer(&keep, &writer, work)).context("fork")?;
     drop(writer);
     let child = Pid::from_raw(child);
     let line = read_line(reader, child, patience);
@@ -49,19 +49,20 @@ pub fn run_for<T: Serialize + DeserializeOwned>(
         let _ = kill(child, Signal::SIGKILL);
     }
     let _ = waitpid(child, None);
-    let line = line.map_err(|error| format!("the setup process gave no answer: {error}"))?;
-    serde_json::from_slice::<Result<T, String>>(&line)
-        .map_err(|error| format!("the setup process answered nonsense: {error}"))?
+    let line = line.context("the setup process gave no answer")?;
+    let answer: Result<T, String> =
+        serde_json::from_slice(&line).context("the setup process answered nonsense")?;
+    answer.map_err(ShimError::Reported)
 }
 
 fn answer<T: Serialize>(
     keep: &[RawFd],
     writer: &OwnedFd,
-    work: impl FnOnce() -> Result<T, String>,
+    work: impl FnOnce() -> Result<T, ShimError>,
 ) -> i32 {
     crate::sys::reset_signals();
     crate::sys::close_all_except(keep);
-    let result = work();
+    let result = work().map_err(|error| error.to_string());
     let Ok(mut line) = serde_json::to_vec(&result) else { return 1 };
     line.push(b'\n');
     let written = writer.try_clone().map(File::from).and_then(|mut file| file.write_all(&line));

@@ -8,6 +8,7 @@ use std::fs;
 
 use nix::sys::signal::SigSet;
 
+use super::error::{Context as _, ShimError};
 use crate::shim::apparmor;
 use crate::sys::{self, Ended};
 
@@ -19,16 +20,15 @@ const ROUNDS: u32 = 1000;
 pub fn keep(
     profile: Option<&str>,
     command: impl FnOnce() -> i32,
-) -> Result<std::convert::Infallible, String> {
+) -> Result<std::convert::Infallible, ShimError> {
     // Before the fork, so that no end is missed.
-    SigSet::all().thread_block().map_err(|errno| format!("block signals: {errno}"))?;
-    nix::sys::prctl::set_child_subreaper(true)
-        .map_err(|errno| format!("take over orphans: {errno}"))?;
+    SigSet::all().thread_block().context("block signals")?;
+    nix::sys::prctl::set_child_subreaper(true).context("take over orphans")?;
     let child = sys::fork_and_run(|| {
         sys::reset_signals();
         command()
     });
-    let child = child.map_err(|error| format!("fork: {error}"))?;
+    let child = child.context("fork")?;
     apparmor::take_on(profile);
     // Users see it among the container's processes. A name that is refused harms nobody.
     let _ = nix::sys::prctl::set_name(c"keeper");
@@ -40,7 +40,7 @@ pub fn keep(
 }
 
 /// Collects what ends and passes signals on until the program has ended.
-fn wait_for(child: i32) -> Result<Ended, String> {
+fn wait_for(child: i32) -> Result<Ended, ShimError> {
     loop {
         while let Some((pid, ended)) = sys::collect_child() {
             if i64::from(pid) == i64::from(child) {
@@ -54,7 +54,7 @@ fn wait_for(child: i32) -> Result<Ended, String> {
             }
             Ok(_) => {}
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(format!("wait for signals: {error}")),
+            Err(error) => return Err(error).context("wait for signals"),
         }
     }
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use super::error::{Context as _, ShimError};
 use crate::cgroup::{CPU_PERIOD_US, Hierarchies, cpu_quota_us};
 use crate::exec::TerminalSize;
 use crate::shim::device::{Given, Node};
@@ -133,12 +134,12 @@ impl Template<'_> {
     }
 
     /// What the container's processes may do, for libcontainer.
-    pub fn confinement(&self) -> Result<Confinement, String> {
+    pub fn confinement(&self) -> Result<Confinement, ShimError> {
         let options = &self.spec.options;
         let filter = self.is_filtered().then(|| seccomp::filter(&self.capabilities()));
-        let filter = filter.transpose().map_err(|error| error.to_string())?;
-        let capabilities = serde_json::from_value(self.capability_sets())
-            .map_err(|error| format!("name the capabilities: {error}"))?;
+        let filter = filter.transpose().map_err(ShimError::reported)?;
+        let capabilities =
+            serde_json::from_value(self.capability_sets()).context("name the capabilities")?;
         let secret_env =
             options.secret_env.iter().map(secret_variable).collect::<Result<_, _>>()?;
         Ok(Confinement {
@@ -318,10 +319,12 @@ pub fn working_folder(spec: &ContainerSpec) -> PathBuf {
     Path::new("/").join(folder.unwrap_or_default())
 }
 
-fn secret_variable((name, path): &(String, PathBuf)) -> Result<CString, String> {
-    let value = fs::read(path).map_err(|error| format!("read the value of {name}: {error}"))?;
+fn secret_variable((name, path): &(String, PathBuf)) -> Result<CString, ShimError> {
+    let value = fs::read(path).context(format_args!("read the value of {name}"))?;
     CString::new([name.as_bytes(), b"=", &value].concat()).map_err(|_| {
-        format!("the secret for {name} has a NUL byte; the container can have it as a file")
+        ShimError::Refused(format!(
+            "the secret for {name} has a NUL byte; the container can have it as a file"
+        ))
     })
 }
 

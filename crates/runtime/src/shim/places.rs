@@ -12,6 +12,7 @@ use std::path::{Component, Path, PathBuf};
 
 use nix::sys::statfs::{PROC_SUPER_MAGIC, statfs};
 
+use super::error::{Context as _, ShimError};
 use crate::spec::Mount;
 
 /// As many as the kernel follows.
@@ -68,14 +69,13 @@ impl Places {
     }
 
     /// Gives a mount its place. Those that it may lie in come before it.
-    pub fn settle(&mut self, mount: &mut Mount) -> Result<(), String> {
+    pub fn settle(&mut self, mount: &mut Mount) -> Result<(), ShimError> {
         let place = self.follow(mount.target());
         let allowed = place.and_then(|place| match may_be_at(mount, &place) {
             true => Ok(place),
-            false => Err(NOT_IN_PROC.to_owned()),
+            false => Err(ShimError::refused(NOT_IN_PROC)),
         });
-        let place =
-            allowed.map_err(|reason| format!("mount {}: {reason}", mount.target().display()))?;
+        let place = allowed.context(format_args!("mount {}", mount.target().display()))?;
         let source = match mount {
             Mount::Bind { source, .. } | Mount::Volume { host_path: source, .. } => {
                 Some(source.clone())
@@ -92,7 +92,7 @@ impl Places {
     }
 
     /// Where a path of the container leads.
-    pub fn follow(&self, path: &Path) -> Result<PathBuf, String> {
+    pub fn follow(&self, path: &Path) -> Result<PathBuf, ShimError> {
         let mut place = PathBuf::from("/");
         let mut left = parts(path);
         let mut links = 0;
@@ -107,7 +107,7 @@ impl Places {
             let Some(link) = link else { continue };
             links += 1;
             if links > MAX_LINKS {
-                return Err("links of the image lead round in a circle".to_owned());
+                return Err(ShimError::refused("links of the image lead round in a circle"));
             }
             place.pop();
             if link.is_absolute() {
@@ -117,7 +117,7 @@ impl Places {
         }
         match place.to_str() {
             Some(_) => Ok(place),
-            None => Err("a link of the image leads to a name that is no text".to_owned()),
+            None => Err(ShimError::refused("a link of the image leads to a name that is no text")),
         }
     }
 
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(led("/var/log"), Path::new("/usr/lib/var/log"));
         assert_eq!(led("/new/folder"), Path::new("/new/folder"));
         assert_eq!(led("/dev/shm"), Path::new("/dev/shm"));
-        assert!(places.follow(Path::new("/round")).unwrap_err().contains("circle"));
+        assert!(places.follow(Path::new("/round")).unwrap_err().to_string().contains("circle"));
     }
 
     #[test]
@@ -223,13 +223,13 @@ mod tests {
         for (source, target) in
             [("/proc", "/proc"), ("/etc/passwd", "/proc/uptime"), ("/etc", "/process")]
         {
-            assert_eq!(bind(source, target), Ok(()), "{target}");
+            bind(source, target).expect(target);
         }
         for (source, target) in
             [("/etc", "/proc"), ("/etc/passwd", "/proc/self/status"), ("/etc", "/data")]
         {
             assert!(
-                bind(source, target).unwrap_err().contains("only the kernel's own"),
+                bind(source, target).unwrap_err().to_string().contains("only the kernel's own"),
                 "{target}"
             );
         }

@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use super::error::ShimError;
 use crate::error::{CAPABILITY_MISSING, INTERPRETER_MISSING, WINDOWS_LINES};
 use crate::spec::capabilities;
 
@@ -18,7 +19,7 @@ const PT_INTERP: u64 = 3;
 
 /// Checks a program as its user finds it; `bounding` are the capabilities that it may get, none if
 /// files give nobody any.
-pub fn check(path: &Path, bounding: Option<&[&str]>) -> Result<(), String> {
+pub fn check(path: &Path, bounding: Option<&[&str]>) -> Result<(), ShimError> {
     let name = path.display();
     // Who may execute it may not be allowed to read it; then the kernel's word has to do.
     let Ok(mut file) = File::open(path) else { return Ok(()) };
@@ -28,7 +29,9 @@ pub fn check(path: &Path, bounding: Option<&[&str]>) -> Result<(), String> {
     if let Some(line) = head.strip_prefix(b"#!") {
         let line = line.split(|byte| *byte == b'\n').next().unwrap_or_default();
         if line.ends_with(b"\r") {
-            return Err(format!("`{name}` {WINDOWS_LINES}: save it with line feeds only"));
+            return Err(ShimError::Refused(format!(
+                "`{name}` {WINDOWS_LINES}: save it with line feeds only"
+            )));
         }
     }
     if let Some(interpreter) = script_interpreter(head).or_else(|| loader(&file, head))
@@ -36,7 +39,9 @@ pub fn check(path: &Path, bounding: Option<&[&str]>) -> Result<(), String> {
         && !interpreter.exists()
     {
         let interpreter = interpreter.display();
-        return Err(format!("`{name}` needs {interpreter}, {INTERPRETER_MISSING}"));
+        return Err(ShimError::Refused(format!(
+            "`{name}` needs {interpreter}, {INTERPRETER_MISSING}"
+        )));
     }
     let Some(bounding) = bounding else { return Ok(()) };
     let missing: Vec<&str> = needed_capabilities(path)
@@ -46,10 +51,14 @@ pub fn check(path: &Path, bounding: Option<&[&str]>) -> Result<(), String> {
         .collect();
     match missing.as_slice() {
         [] => Ok(()),
-        [one] => Err(format!("`{name}` {CAPABILITY_MISSING} {one}: add it with --cap-add {one}")),
+        [one] => Err(ShimError::Refused(format!(
+            "`{name}` {CAPABILITY_MISSING} {one}: add it with --cap-add {one}"
+        ))),
         some => {
             let some = some.join(",");
-            Err(format!("`{name}` {CAPABILITY_MISSING} {some}: add them with --cap-add {some}"))
+            Err(ShimError::Refused(format!(
+                "`{name}` {CAPABILITY_MISSING} {some}: add them with --cap-add {some}"
+            )))
         }
     }
 }
@@ -115,7 +124,7 @@ mod tests {
         let path = dir.path().join("program");
         let said = |content: &[u8]| {
             std::fs::write(&path, content).expect("write");
-            check(&path, Some(&[])).err().unwrap_or_default()
+            check(&path, Some(&[])).err().map(|error| error.to_string()).unwrap_or_default()
         };
         assert_eq!(said(b"#!/bin/sh\nexit\r\n"), "");
         assert_eq!(said(b"no program at all"), "");

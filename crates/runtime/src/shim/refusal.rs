@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+use super::error::{Context as _, ShimError};
 use crate::spec::{ContainerSpec, Mount, Ulimit};
 
 const SETTINGS: &str = "/proc/sys";
@@ -12,10 +13,10 @@ const SETTINGS: &str = "/proc/sys";
 const NR_OPEN: &str = "/proc/sys/fs/nr_open";
 
 /// Why the container cannot be made here, as far as that shows before it is tried.
-pub fn find(spec: &ContainerSpec) -> Result<(), String> {
+pub fn find(spec: &ContainerSpec) -> Result<(), ShimError> {
     for name in spec.options.sysctls.keys() {
         if !Path::new(SETTINGS).join(setting(name)).exists() {
-            return Err(format!("this node's kernel has no setting {name}"));
+            return Err(ShimError::Refused(format!("this node's kernel has no setting {name}")));
         }
     }
     spec.options.ulimits.iter().try_for_each(limit)?;
@@ -35,39 +36,39 @@ fn setting(name: &str) -> PathBuf {
 }
 
 /// A limit can be given if this process, which hands its own on, may have it: that is tried for a moment.
-fn limit(wanted: &Ulimit) -> Result<(), String> {
+fn limit(wanted: &Ulimit) -> Result<(), ShimError> {
     let Some(resource) = resource(&wanted.name) else { return Ok(()) };
     // No limit is the largest number.
     let hard = wanted.hard.unwrap_or(u64::MAX);
-    let told = |errno| format!("look at the limit {}: {errno}", wanted.name);
-    let (soft, most) = getrlimit(resource).map_err(told)?;
+    let action = format!("look at the limit {}", wanted.name);
+    let (soft, most) = getrlimit(resource).context(&action)?;
     if hard <= most {
         return Ok(());
     }
     if setrlimit(resource, soft, hard).is_ok() {
-        return setrlimit(resource, soft, most).map_err(told);
+        return setrlimit(resource, soft, most).context(&action);
     }
     let of_all = fs::read_to_string(NR_OPEN).ok().and_then(|text| text.trim().parse().ok());
     let of_all = of_all.filter(|_| resource == Resource::RLIMIT_NOFILE);
     // Who may raise limits gets as many as the kernel gives anybody.
     let allowed = of_all.filter(|all| setrlimit(resource, soft, *all).is_ok()).unwrap_or(most);
-    setrlimit(resource, soft, most).map_err(told)?;
+    setrlimit(resource, soft, most).context(&action)?;
     let number =
         |limit: u64| if limit == u64::MAX { "unlimited".into() } else { limit.to_string() };
-    Err(format!(
+    Err(ShimError::Refused(format!(
         "{} {} is more than this node allows ({})",
         wanted.name,
         number(hard),
         number(allowed)
-    ))
+    )))
 }
 
 /// Gives a limit to this process, and so to its children.
-pub fn set_limit(wanted: &Ulimit) -> Result<(), String> {
+pub fn set_limit(wanted: &Ulimit) -> Result<(), ShimError> {
     let Some(resource) = resource(&wanted.name) else { return Ok(()) };
     let number = |limit: Option<u64>| limit.unwrap_or(u64::MAX);
     setrlimit(resource, number(wanted.soft), number(wanted.hard))
-        .map_err(|errno| format!("set the limit {}: {errno}", wanted.name))
+        .context(format_args!("set the limit {}", wanted.name))
 }
 
 fn resource(name: &str) -> Option<Resource> {
@@ -91,13 +92,13 @@ fn resource(name: &str) -> Option<Resource> {
     })
 }
 
-fn source(mount: &Mount) -> Result<(), String> {
+fn source(mount: &Mount) -> Result<(), ShimError> {
     match mount {
-        Mount::Bind { source, target, .. } if !source.exists() => Err(format!(
+        Mount::Bind { source, target, .. } if !source.exists() => Err(ShimError::Refused(format!(
             "mount {}: {} does not exist on this node",
             target.display(),
             source.display()
-        )),
+        ))),
         Mount::Bind { .. } | Mount::Volume { .. } | Mount::Tmpfs { .. } => Ok(()),
     }
 }
@@ -124,8 +125,8 @@ mod tests {
     fn a_limit_beyond_the_machine_s_is_told_with_both_numbers() {
         let before = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         let nofile = |hard| limit(&Ulimit { name: "nofile".into(), soft: hard, hard });
-        assert_eq!(nofile(Some(before.1)), Ok(()));
-        let refused = nofile(None).unwrap_err();
+        nofile(Some(before.1)).unwrap();
+        let refused = nofile(None).unwrap_err().to_string();
         assert!(
             refused.starts_with("nofile unlimited is more than this node allows ("),
             "{refused}"

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio as ProcessStdio};
 
 use serde::Deserialize;
 
+use super::error::{Context as _, ShimError};
 use crate::shim::files::Folder;
 use crate::shim::group::Group;
 use crate::shim::terminal::Console;
@@ -19,7 +20,7 @@ pub fn create(
     runtime_id: &str,
     stdio: Stdio,
     console: Option<&Console>,
-) -> Result<u32, String> {
+) -> Result<u32, ShimError> {
     let pid_file = folder.join("init.pid");
     let mut command = runc(folder);
     command.arg("create").arg("--bundle").arg(folder.path()).arg("--pid-file").arg(&pid_file);
@@ -32,7 +33,7 @@ pub fn create(
 }
 
 /// Executes the command.
-pub fn start(folder: &Folder, runtime_id: &str) -> Result<(), String> {
+pub fn start(folder: &Folder, runtime_id: &str) -> Result<(), ShimError> {
     let mut command = runc(folder);
     command.arg("start").arg(runtime_id);
     run(folder, command, None)
@@ -45,7 +46,7 @@ pub fn exec(
     process: &Path,
     streams: Streams<'_>,
     group: Option<&Group>,
-) -> Result<u32, String> {
+) -> Result<u32, ShimError> {
     let pid_file = process.with_extension("pid");
     let mut command = runc(folder);
     command
@@ -79,7 +80,7 @@ fn runc(folder: &Folder) -> Command {
     command
 }
 
-fn run(folder: &Folder, mut command: Command, stdio: Option<Stdio>) -> Result<(), String> {
+fn run(folder: &Folder, mut command: Command, stdio: Option<Stdio>) -> Result<(), ShimError> {
     let log = folder.join("runc.log");
     let _ = fs::remove_file(&log);
     match stdio {
@@ -89,11 +90,13 @@ fn run(folder: &Folder, mut command: Command, stdio: Option<Stdio>) -> Result<()
             .stdout(ProcessStdio::null())
             .stderr(ProcessStdio::null()),
     };
-    let status = command.status().map_err(|error| format!("run runc: {error}"))?;
+    let status = command.status().context("run runc")?;
     if status.success() {
         return Ok(());
     }
-    Err(last_error(&log).unwrap_or_else(|| format!("runc ended with {status}")))
+    Err(ShimError::Reported(
+        last_error(&log).unwrap_or_else(|| format!("runc ended with {status}")),
+    ))
 }
 
 #[derive(Deserialize)]
@@ -111,8 +114,7 @@ fn last_error(log: &Path) -> Option<String> {
         .map(|entry| entry.msg)
 }
 
-fn read_pid(path: &Path) -> Result<u32, String> {
-    let text =
-        fs::read_to_string(path).map_err(|error| format!("read runc's pid file: {error}"))?;
-    text.trim().parse().map_err(|error| format!("read runc's pid file: {error}"))
+fn read_pid(path: &Path) -> Result<u32, ShimError> {
+    let text = fs::read_to_string(path).context("read runc's pid file")?;
+    text.trim().parse().context("read runc's pid file")
 }

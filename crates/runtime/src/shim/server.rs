@@ -349,7 +349,7 @@ impl Server {
     fn start(&mut self) -> Reply {
         if self.init.state == State::Created {
             if let Err(reason) = self.handle.start() {
-                return Reply::Failed(reason);
+                return Reply::Failed(reason.to_string());
             }
             self.init.state = State::Running;
             self.record.started_unix_ms = Some(date_ms());

@@ -10,6 +10,7 @@ use cluster_daemon::date_ms;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::setsid;
 
+use super::error::{Context as _, ShimError};
 use crate::cgroup::Hierarchies;
 use crate::observe::State;
 use crate::process::ProcessId;
@@ -31,32 +32,29 @@ const CLEANUP_PATIENCE: Duration = Duration::from_secs(2);
 const LOCK_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Runs the shim to its end.
-pub fn run(options: &Options) -> Result<(), String> {
+pub fn run(options: &Options) -> Result<(), ShimError> {
     let folder = Folder::new(&options.folder);
-    detach().map_err(|error| format!("detach from the worker: {error}"))?;
-    let lock =
-        lock(&folder).map_err(|error| format!("lock {}: {error}", folder.path().display()))?;
+    detach().context("detach from the worker")?;
+    let lock = lock(&folder).context(format_args!("lock {}", folder.path().display()))?;
     // Nothing was touched so far: an agent may have started us, died, and been followed by another
     // one that cleared the folder away and made a new one of the same name.
     let valid = fs::read_to_string(folder.attempt()).unwrap_or_default();
     if valid != options.attempt {
-        return Err(format!("start {} was overtaken by `{valid}`", options.attempt));
+        return Err(ShimError::Refused(format!(
+            "start {} was overtaken by `{valid}`",
+            options.attempt
+        )));
     }
-    let listener = listen(&options.socket)
-        .map_err(|error| format!("listen on {}: {error}", options.socket.display()))?;
+    let listener =
+        listen(&options.socket).context(format_args!("listen on {}", options.socket.display()))?;
     let spec: ContainerSpec = read_json(&folder.spec())
-        .map_err(|error| format!("read the spec: {error}"))?
-        .ok_or("there is no spec.json")?;
-    let output =
-        Output::open(&folder, spec.log).map_err(|error| format!("open the log: {error}"))?;
-    let hierarchies =
-        Hierarchies::detect().map_err(|error| format!("find the cgroup mounts: {error}"))?;
-    let signals = block_child_signal().map_err(|error| format!("block SIGCHLD: {error}"))?;
-    let record: Option<Record> = if options.adopt {
-        read_json(&folder.state()).map_err(|error| format!("read the state: {error}"))?
-    } else {
-        None
-    };
+        .context("read the spec")?
+        .ok_or_else(|| ShimError::refused("there is no spec.json"))?;
+    let output = Output::open(&folder, spec.log).context("open the log")?;
+    let hierarchies = Hierarchies::detect().context("find the cgroup mounts")?;
+    let signals = block_child_signal().context("block SIGCHLD")?;
+    let record: Option<Record> =
+        if options.adopt { read_json(&folder.state()).context("read the state")? } else { None };
     let runtime_id = match &record {
         Some(record) => record.runtime_id.clone(),
         None => format!("{}.{:x}", spec.id, date_ms()),
@@ -72,16 +70,16 @@ pub fn run(options: &Options) -> Result<(), String> {
             drop(Group::left_in(&handle.hierarchies.at(&handle.cgroup)));
             adopt(record)?
         }
-        None if options.adopt => return Err("there is nothing to adopt".to_owned()),
+        None if options.adopt => return Err(ShimError::refused("there is nothing to adopt")),
         None => create(&handle, &output)?,
     };
     say(&Reply::Pid { pid: record.init.pid, at_unix_ms: record.created_unix_ms });
-    silence_stdout().map_err(|error| format!("leave the worker's pipe: {error}"))?;
+    silence_stdout().context("leave the worker's pipe")?;
     let server = Server::new(handle, record, init, output, listener, signals);
     let served = server.serve();
     let _ = fs::remove_file(&options.socket);
     drop(lock);
-    served.map_err(|error| format!("serve: {error}"))
+    served.context("serve")
 }
 
 /// A session of our own, so that nothing meant for the worker reaches us; and the role of parent
@@ -146,7 +144,7 @@ fn block_child_signal() -> io::Result<nix::sys::signalfd::SignalFd> {
     Ok(SignalFd::with_flags(&set, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?)
 }
 
-fn create(handle: &Handle, output: &Output) -> Result<(Record, Init), String> {
+fn create(handle: &Handle, output: &Output) -> Result<(Record, Init), ShimError> {
     let made = try_create(handle, output);
     if made.is_err() {
         // Whatever was started is in the cgroup; nothing of it may stay.
@@ -168,25 +166,20 @@ fn create(handle: &Handle, output: &Output) -> Result<(Record, Init), String> {
     made
 }
 
-fn try_create(handle: &Handle, output: &Output) -> Result<(Record, Init), String> {
-    rootfs::enter_own_mount_namespace()
-        .map_err(|error| format!("make a mount namespace: {error}"))?;
-    let [stdout, stderr] = output.writers().map_err(|error| format!("open the output: {error}"))?;
+fn try_create(handle: &Handle, output: &Output) -> Result<(Record, Init), ShimError> {
+    rootfs::enter_own_mount_namespace().context("make a mount namespace")?;
+    let [stdout, stderr] = output.writers().context("open the output")?;
     let stdin = match handle.spec.options.open_stdin {
         true => output::open_input(&handle.folder),
         false => File::open("/dev/null"),
     };
-    let stdin = stdin.map_err(|error| format!("open the input: {error}"))?.into();
+    let stdin = stdin.context("open the input")?.into();
     let pid = handle.create(Stdio { stdin, stdout: stdout.into(), stderr: stderr.into() })?;
-    let gone = |error: io::Error| format!("the container's first process is gone: {error}");
-    let init = ProcessId::of(pid).map_err(gone)?;
-    let pidfd = sys::pidfd_open(pid).map_err(gone)?;
+    let gone = "the container's first process is gone";
+    let init = ProcessId::of(pid).context(gone)?;
+    let pidfd = sys::pidfd_open(pid).context(gone)?;
     if handle.spec.limits.memory_bytes.is_some() {
-        handle
-            .hierarchies
-            .at(&handle.cgroup)
-            .forbid_swap_v2()
-            .map_err(|error| format!("set the swap limit: {error}"))?;
+        handle.hierarchies.at(&handle.cgroup).forbid_swap_v2().context("set the swap limit")?;
     }
     let record = Record {
         init,
@@ -197,13 +190,12 @@ fn try_create(handle: &Handle, output: &Output) -> Result<(Record, Init), String
         created_unix_ms: date_ms(),
         started_unix_ms: None,
     };
-    write_json(&handle.folder.state(), &record, false)
-        .map_err(|error| format!("write the state: {error}"))?;
+    write_json(&handle.folder.state(), &record, false).context("write the state")?;
     Ok((record, Init { pidfd, ours: true, state: State::Created }))
 }
 
-fn adopt(record: Record) -> Result<(Record, Init), String> {
-    let pidfd = record.init.open().ok_or("the container is gone")?;
+fn adopt(record: Record) -> Result<(Record, Init), ShimError> {
+    let pidfd = record.init.open().ok_or_else(|| ShimError::refused("the container is gone"))?;
     let state = if record.started_unix_ms.is_some() { State::Running } else { State::Created };
     let record = Record { shim_pid: std::process::id(), ..record };
     Ok((record, Init { pidfd, ours: false, state }))

@@ -11,6 +11,8 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::symlinkat;
 
+use super::error::{Context as _, ShimError};
+
 /// Larger passwd and group files are cut.
 const MAX_TABLE: u64 = 1 << 20;
 
@@ -107,13 +109,9 @@ impl Root {
 
     /// Looks up `uid|name[:gid|group]` in the image's own tables.
     /// `groups` are added, by number or name.
-    pub fn identify(&self, user: &str, groups: &[String]) -> Result<Identity, String> {
-        let passwd = self
-            .read("etc/passwd")
-            .map_err(|error| format!("read the image's /etc/passwd: {error}"))?;
-        let group = self
-            .read("etc/group")
-            .map_err(|error| format!("read the image's /etc/group: {error}"))?;
+    pub fn identify(&self, user: &str, groups: &[String]) -> Result<Identity, ShimError> {
+        let passwd = self.read("etc/passwd").context("read the image's /etc/passwd")?;
+        let group = self.read("etc/group").context("read the image's /etc/group")?;
         let mut identity = identify(user, &passwd, &group)?;
         for name in groups {
             identity.extra_gids.push(group_number(name, &group)?);
@@ -122,7 +120,7 @@ impl Root {
     }
 }
 
-pub(super) fn identify(text: &str, passwd: &str, group: &str) -> Result<Identity, String> {
+pub(super) fn identify(text: &str, passwd: &str, group: &str) -> Result<Identity, ShimError> {
     let (user, wanted_group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
         None => (text, None),
@@ -136,13 +134,21 @@ pub(super) fn identify(text: &str, passwd: &str, group: &str) -> Result<Identity
     let mut identity = Identity::default();
     match (&known, user.parse()) {
         (Some(fields), _) => {
-            let bad = |_| format!("user `{user}` has a malformed entry in the image's /etc/passwd");
+            let bad = |_| {
+                ShimError::Refused(format!(
+                    "user `{user}` has a malformed entry in the image's /etc/passwd"
+                ))
+            };
             identity.uid = field(fields, 2).parse().map_err(bad)?;
             identity.gid = field(fields, 3).parse().map_err(bad)?;
             identity.home = Some(field(fields, 5).to_owned()).filter(|home| !home.is_empty());
         }
         (None, Ok(uid)) => identity.uid = uid,
-        (None, Err(_)) => return Err(format!("user `{user}` is not in the image's /etc/passwd")),
+        (None, Err(_)) => {
+            return Err(ShimError::Refused(format!(
+                "user `{user}` is not in the image's /etc/passwd"
+            )));
+        }
     }
     match wanted_group {
         Some(name) => identity.gid = group_number(name, group)?,
@@ -162,14 +168,14 @@ pub(super) fn identify(text: &str, passwd: &str, group: &str) -> Result<Identity
 }
 
 /// A group by name or number.
-fn group_number(name: &str, group: &str) -> Result<u32, String> {
+fn group_number(name: &str, group: &str) -> Result<u32, ShimError> {
     // name:password:gid:members
     let found = entries(group)
         .find(|fields| field(fields, 0) == name)
         .and_then(|fields| field(&fields, 2).parse().ok());
-    found
-        .or_else(|| name.parse().ok())
-        .ok_or_else(|| format!("group `{name}` is not in the image's /etc/group"))
+    found.or_else(|| name.parse().ok()).ok_or_else(|| {
+        ShimError::Refused(format!("group `{name}` is not in the image's /etc/group"))
+    })
 }
 
 fn entries(table: &str) -> impl Iterator<Item = Vec<&str>> {
@@ -207,8 +213,12 @@ mod tests {
 
     #[test]
     fn what_is_not_there_is_named() {
-        assert!(identify("nobody", PASSWD, GROUP).expect_err("user").contains("`nobody`"));
-        assert!(identify("web:none", PASSWD, GROUP).expect_err("group").contains("`none`"));
+        assert!(
+            identify("nobody", PASSWD, GROUP).expect_err("user").to_string().contains("`nobody`")
+        );
+        assert!(
+            identify("web:none", PASSWD, GROUP).expect_err("group").to_string().contains("`none`")
+        );
         assert!(identify("broken", PASSWD, GROUP).is_err());
     }
 }

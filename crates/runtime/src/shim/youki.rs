@@ -8,6 +8,7 @@ use libcontainer::container::Container;
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::SyscallType;
 
+use super::error::ShimError;
 use crate::shim::executor::{Confinement, GuardedExecutor, Role};
 use crate::shim::files::Folder;
 use crate::shim::terminal::Console;
@@ -37,7 +38,7 @@ pub fn create(
     stdio: Stdio,
     confinement: Confinement,
     console: Option<&Console>,
-) -> Result<u32, String> {
+) -> Result<u32, ShimError> {
     let executor = GuardedExecutor::new(confinement, Role::Init);
     let container = builder(folder, runtime_id, executor, stdio)?
         .with_console_socket(console.map(Console::path))
@@ -47,16 +48,18 @@ pub fn create(
         .as_sibling(true)
         .with_detach(true)
         .build()
-        .map_err(|error| own_words(explain(&error)))?;
-    let pid = container.pid().ok_or("libcontainer created a container without a process")?;
-    u32::try_from(pid.as_raw()).map_err(|error| explain(&error))
+        .map_err(|error| ShimError::Reported(own_words(explain(&error))))?;
+    let pid = container
+        .pid()
+        .ok_or_else(|| ShimError::refused("libcontainer created a container without a process"))?;
+    u32::try_from(pid.as_raw()).map_err(|error| ShimError::Reported(explain(&error)))
 }
 
 /// Executes the command.
-pub fn start(folder: &Folder, runtime_id: &str) -> Result<(), String> {
-    let mut container =
-        Container::load(folder.join("rt").join(runtime_id)).map_err(|error| explain(&error))?;
-    container.start().map_err(|error| explain(&error))
+pub fn start(folder: &Folder, runtime_id: &str) -> Result<(), ShimError> {
+    let mut container = Container::load(folder.join("rt").join(runtime_id))
+        .map_err(|error| ShimError::Reported(explain(&error)))?;
+    container.start().map_err(|error| ShimError::Reported(explain(&error)))
 }
 
 /// What our executor said, without what libcontainer puts before it.
@@ -72,7 +75,7 @@ fn builder(
     runtime_id: &str,
     executor: GuardedExecutor,
     stdio: Stdio,
-) -> Result<ContainerBuilder, String> {
+) -> Result<ContainerBuilder, ShimError> {
     ContainerBuilder::new(runtime_id.to_owned(), SyscallType::default())
         .with_executor(executor)
         .with_stdin(stdio.stdin)
@@ -80,7 +83,7 @@ fn builder(
         .with_stderr(stdio.stderr)
         .with_root_path(folder.join("rt"))
         .and_then(ContainerBuilder::validate_id)
-        .map_err(|error| explain(&error))
+        .map_err(|error| ShimError::Reported(explain(&error)))
 }
 
 /// The chain of causes in one line, without repeating what a cause already said. libcontainer

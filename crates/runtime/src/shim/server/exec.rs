@@ -68,11 +68,11 @@ impl Server {
                 self.handle.exec(init, request, terminal.as_ref(), stdio, group.as_ref())
             }
             (Work::Copy(copy), Some(group)) => copier::start(init, copy, &stdio, group),
-            (Work::Copy(_), None) => Err("a copy needs a cgroup".to_owned()),
+            (Work::Copy(_), None) => return Reply::Failed("a copy needs a cgroup".to_owned()),
         };
         let pid = match started {
             Ok(pid) => pid,
-            Err(reason) => return Reply::Failed(reason),
+            Err(reason) => return Reply::Failed(reason.to_string()),
         };
         // Not collected yet, so the number still stands for it even if it already ended.
         let pidfd = match sys::pidfd_open(pid) {
