@@ -9,7 +9,6 @@
 //! it keeps no other task waiting. Pure but for [`store`].
 
 pub mod store;
-mod volume;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -21,6 +20,7 @@ use cluster_model::mutants::{Mutant, is};
 use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::{Desired, ServiceId, TaskId, TaskSpec};
 use cluster_pb::dispatcher::v1 as pb;
+use cluster_volume::orders::GivenVolume;
 use cluster_wire::DecodeError;
 use cluster_wire::dispatch::{desired_from_str, gate_from_pb};
 use cluster_wire::held::{self, HeldTask};
@@ -29,8 +29,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::networks;
 use crate::node::Place;
-pub use volume::GivenVolume;
-pub(crate) use volume::copy_from_pb;
 
 /// Tasks one node may be given.
 const TASKS_MAX: usize = 100_000;

@@ -27,12 +27,12 @@ use cluster_model::node::Generic;
 use cluster_model::spec::Resources;
 use cluster_network::Subnet;
 use cluster_setup::command::say;
+use cluster_volume::transfer::{pipe, sandbox};
 
 use crate::ingress;
 use crate::managers::join;
 use crate::managers::session::Removed;
 use crate::traffic::process;
-use crate::volumes::{enclosed, pipe};
 
 /// Refused: trying again the same way cannot help.
 const REFUSED: u8 = 1;
@@ -74,7 +74,7 @@ enum Command {
     #[command(hide = true)]
     VolumePipe(pipe::PipeArgs),
     #[command(hide = true)]
-    VolumeRsync(enclosed::RsyncArgs),
+    VolumeRsync(sandbox::RsyncArgs),
 }
 
 #[derive(Debug, Args)]
@@ -306,7 +306,7 @@ pub fn main() -> ExitCode {
         (Some(Command::Ingress(args)), _) => ingress::process::run(&args),
         (Some(Command::Traffic(args)), _) => process::run(&args),
         (Some(Command::VolumePipe(args)), _) => pipe::run(&args),
-        (Some(Command::VolumeRsync(args)), _) => enclosed::run(&args),
+        (Some(Command::VolumeRsync(args)), _) => sandbox::run(&args),
         (None, Some(args)) => run::worker(args),
         (None, None) => Err(anyhow::anyhow!("nothing to do: see --help")),
     };

@@ -7,13 +7,13 @@
 //! *On failure*: a restarted worker goes on from the moment on disk, which is at most a second older than the truth;
 //! one that finds none counts from its own start, and one that cannot read it considers itself cut off until the next
 //! acknowledgement. A worker that does not run at all ends nothing: only containers with a lease end without it
-//! ([`crate::volumes::lease`]).
+//! ([`cluster_volume::replication::lease`]).
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use cluster_runtime::lease::now_ms;
+use cluster_runtime::lease::{Moment, now_ms};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -154,30 +154,6 @@ fn kept(path: &Path) -> Option<u64> {
         // Of another boot nothing runs any more.
         Ok(kept) => (kept.boot_id == boot_id()).then_some(kept.heard_ms),
         Err(error) => unreadable(&error),
-    }
-}
-
-/// When something was sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(u64);
-
-impl Moment {
-    pub fn now() -> Self {
-        Self(now_ms())
-    }
-
-    /// So long ago, or at the boot.
-    pub fn ago(ms: u64) -> Self {
-        Self(now_ms().saturating_sub(ms))
-    }
-
-    pub fn since_boot_ms(self) -> u64 {
-        self.0
-    }
-
-    /// How long ago that was.
-    pub fn elapsed_ms(self) -> u64 {
-        now_ms().saturating_sub(self.0)
     }
 }
 

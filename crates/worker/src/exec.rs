@@ -65,7 +65,7 @@ impl Host {
             let task_id = offer.task_id.clone();
             match Box::pin(serve(&node, &places, &tls, &address, offer)).await {
                 Ok(()) => tracing::debug!(task_id, "a user's program has ended"),
-                Err(reason) => tracing::info!(task_id, reason, "a user's program was cut off"),
+                Err(reason) => tracing::info!(task_id, %reason, "a user's program was cut off"),
             }
         });
     }
@@ -75,15 +75,28 @@ impl Host {
 #[derive(Clone)]
 struct User(mpsc::Sender<pb::ServeExecRequest>);
 
-/// The user has left.
-#[derive(Debug)]
-struct Left;
+/// Why an exec ended without a result for the user.
+#[derive(Debug, thiserror::Error)]
+enum ExecError {
+    #[error("the offer names no task")]
+    NoTask,
+    #[error("{}", chain(.0))]
+    Connect(#[from] cluster_identity::ConnectError),
+    #[error("{}", .0.message())]
+    Manager(#[from] Status),
+    #[error("the manager did not say what to run")]
+    NoCommand,
+    #[error("the user has left")]
+    Disconnected,
+    #[error("the user sent more input than was allowed")]
+    InputOverflow,
+}
 
 impl User {
-    async fn send(&self, item: exec_response::Item) -> Result<(), Left> {
+    async fn send(&self, item: exec_response::Item) -> Result<(), ExecError> {
         let response = Some(ExecResponse { item: Some(item) });
         let message = pb::ServeExecRequest { request_id: String::new(), response };
-        self.0.send(message).await.map_err(|_| Left)
+        self.0.send(message).await.map_err(|_| ExecError::Disconnected)
     }
 }
 
@@ -93,18 +106,17 @@ async fn serve(
     tls: &TlsClient,
     address: &str,
     offer: pb::ExecOffer,
-) -> Result<(), String> {
-    let task: TaskId = offer.task_id.parse().map_err(|_| "the offer names no task".to_owned())?;
-    let channel = connect(address, tls, &ChannelOptions::default()).await;
-    let channel = channel.map_err(|error| chain(&error))?;
+) -> Result<(), ExecError> {
+    let task: TaskId = offer.task_id.parse().map_err(|_| ExecError::NoTask)?;
+    let channel = connect(address, tls, &ChannelOptions::default()).await?;
     let (out, receiver) = mpsc::channel(QUEUE);
     // Empty until now.
     let _ = out.try_send(pb::ServeExecRequest { request_id: offer.request_id, response: None });
     let mut client = DispatcherClient::new(channel);
     let opened = client.serve_exec(ReceiverStream::new(receiver)).await;
-    let mut said = opened.map_err(said_no)?.into_inner();
+    let mut said = opened?.into_inner();
     let Some(FromUser::Start(start)) = next(&mut said).await? else {
-        return Err("the manager did not say what to run".to_owned());
+        return Err(ExecError::NoCommand);
     };
     let user = User(out);
     let ended = match places.try_acquire() {
@@ -129,14 +141,10 @@ async fn serve(
     Ok(())
 }
 
-fn said_no(status: Status) -> String {
-    status.message().to_owned()
-}
-
 /// The user's next message; none when the manager has hung up.
-async fn next(said: &mut Streaming<ExecRequest>) -> Result<Option<FromUser>, String> {
+async fn next(said: &mut Streaming<ExecRequest>) -> Result<Option<FromUser>, ExecError> {
     loop {
-        match said.message().await.map_err(said_no)? {
+        match said.message().await? {
             Some(ExecRequest { item: Some(item) }) => return Ok(Some(item)),
             // A newer client may send what we do not know.
             Some(ExecRequest { item: None }) => {}

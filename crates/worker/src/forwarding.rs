@@ -17,6 +17,8 @@ mod ledger;
 mod link;
 mod loki;
 mod otlp;
+mod outcome;
+mod reader;
 mod sender;
 mod source;
 mod syslog;

@@ -56,22 +56,27 @@ impl Attempts {
     }
 }
 
+/// Holds an explanation for the user, which names the image as the service does.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct PullError(String);
+
 /// Fetches an image before its task is assigned. Managers add its digest to the name if they know it.
-pub async fn fetch(images: &dyn Images, image: &str) -> Result<(), String> {
+pub async fn fetch(images: &dyn Images, image: &str) -> Result<(), PullError> {
     let (name, digest) = match image.split_once('@') {
         Some((name, digest)) => (name, Some(digest.to_owned())),
         None => (image, None),
     };
     let mut container = ContainerSpec { image: name.to_owned(), ..ContainerSpec::default() };
     container.options.image_digest = digest;
-    let reference = wanted(&container).map_err(|error| chain(&error))?;
+    let reference = wanted(&container).map_err(|error| PullError(chain(&error)))?;
     let mut attempts = Attempts::default();
     loop {
         let fetched = images.ensure(&reference, watch::Sender::default()).await;
         let Err(error) = fetched else { return Ok(()) };
         let here = loaded_here(images, &container);
         let why = why_not_fetched(&container, here, &error);
-        let Some(pause) = attempts.next_after(&error) else { return Err(why) };
+        let Some(pause) = attempts.next_after(&error) else { return Err(PullError(why)) };
         tokio::time::sleep(pause).await;
     }
 }

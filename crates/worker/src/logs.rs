@@ -22,6 +22,7 @@ use cluster_model::TaskId;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
 use cluster_runtime::{Error as RuntimeError, LogLine, LogQuery, LogStream, OutputStream};
+use cluster_volume::replication::protocol::Dialer;
 use futures::stream::{self, StreamExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -32,7 +33,6 @@ use self::last_lines::keeping::Kept;
 use self::last_lines::sending::{self, Orders};
 use crate::ingress::access_log;
 use crate::node::{Node, container_id};
-use crate::volumes::rounds::Dialer;
 
 /// A log collector may follow 256 containers through its Docker socket, and users must still be able to read logs.
 const REQUESTS_MAX: usize = 640;
@@ -114,7 +114,7 @@ impl Requests {
             let request_id = request.request_id.clone();
             let published = Box::pin(publish(node, &logs, &tls, &address, request));
             if let Some(Err(error)) = token.run_until_cancelled(published).await {
-                tracing::debug!(request_id, error, "log stream ended");
+                tracing::debug!(request_id, %error, "log stream ended");
             }
             token.cancel();
         });
@@ -147,15 +147,22 @@ impl Outlet {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum PublishError {
+    #[error("{}", chain(.0))]
+    Connect(#[from] cluster_identity::ConnectError),
+    #[error(transparent)]
+    Call(tonic::Status),
+}
+
 async fn publish(
     node: Arc<Node>,
     logs: &Logs,
     tls: &TlsClient,
     address: &str,
     request: pb::LogRequest,
-) -> Result<(), String> {
-    let channel = connect(address, tls, &ChannelOptions::default()).await;
-    let channel = channel.map_err(|error| chain(&error))?;
+) -> Result<(), PublishError> {
+    let channel = connect(address, tls, &ChannelOptions::default()).await?;
     let (messages, receiver) = mpsc::channel(MESSAGES_MAX);
     let outlet = Outlet { request_id: request.request_id.clone(), messages };
     let feed = async move {
@@ -186,11 +193,11 @@ async fn publish(
     tokio::pin!(feed);
     tokio::pin!(call);
     tokio::select! {
-        ended = &mut call => return ended.map(drop).map_err(|status| status.to_string()),
+        ended = &mut call => return ended.map(drop).map_err(PublishError::Call),
         () = &mut feed => {}
     }
     // The sender went with the feed; the manager answers when it has read all.
-    call.await.map(drop).map_err(|status| status.to_string())
+    call.await.map(drop).map_err(PublishError::Call)
 }
 
 fn lines(

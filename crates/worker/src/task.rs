@@ -27,6 +27,7 @@ use cluster_daemon::{OnError, Scope};
 use cluster_model::TaskId;
 use cluster_model::mutants::{Mutant, is};
 use cluster_runtime::{Observed, State};
+use cluster_volume::storage::attachments;
 use tokio::sync::watch;
 
 use crate::assignments::{Assignment, Table};
@@ -35,7 +36,6 @@ use crate::node::{Attached, NetworkError, Node};
 use crate::task::record::Record;
 use crate::task::shared_networks::Owner;
 use crate::task::supervisor::{Found, Supervisor, WantedTask};
-use crate::volumes::holds;
 pub use supervision::Supervision;
 
 /// The supervisors.
@@ -106,7 +106,7 @@ impl Tasks {
                 continue;
             };
             if !matches!(container.state, State::Exited(_)) {
-                self.shared.volumes.holds.adopt(task, container.labels.get(holds::LABEL));
+                self.shared.volumes.holds.adopt(task, container.labels.get(attachments::LABEL));
             }
             let attached = attached.remove(container.id.as_str());
             if let (Some(attached), Some(owner)) =

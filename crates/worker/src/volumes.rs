@@ -1,211 +1,127 @@
-//! Volumes on this node: what tasks get of them, and what is done for them beside running tasks.
-//!
-//! Each copy of a part has a folder of its own, named by its epoch, so an older copy is never opened by mistake. What
-//! is sent, taken in and thrown away the managers say ([`work`]); nothing here ends data by itself.
+//! Connects the crate `cluster_volume` to this worker's node, assignments and peer socket.
 
-mod age;
-pub mod backup;
-pub mod btrfs;
-pub mod claims;
-pub mod copies;
-mod elsewhere;
-pub mod enclosed;
-pub mod file_systems;
-mod frames;
-mod freezing;
-mod holding;
-pub mod holds;
-pub mod isolation;
-pub mod laid;
-pub mod lease;
-pub mod measuring;
-pub mod pipe;
-mod propagation;
-pub mod receiving;
-mod reverting;
-pub mod rounds;
-pub mod sending;
-mod shipping;
-pub mod sized;
-pub mod snapshots;
-mod subpath;
-pub mod subvolumes;
-mod unwind;
-pub mod work;
-
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
 
+use async_trait::async_trait;
 use cluster_model::TaskId;
-use cluster_model::spec::Mount as WantedMount;
-use cluster_model::volume::PartName;
-use cluster_runtime::Mount;
-use nix::mount::{MntFlags, umount2};
+use cluster_volume::Volumes;
+use cluster_volume::backup::snapshots;
+use cluster_volume::mount::TaskVolumes;
+use cluster_volume::node::{LocalNode, NodeServices};
+use cluster_volume::replication::Copies;
+use cluster_volume::replication::protocol::Opened;
+use cluster_volume::storage::attachments::HeldData;
+use cluster_volume::storage::image_files::ImageFiles;
+use cluster_volume::storage::subvolumes::Writer;
+use tokio::net::UnixListener;
 
-use self::claims::Claim;
-pub use self::work::Volumes;
-use crate::assignments::{Assignment, GivenVolume};
+use crate::assignments::Assignment;
+use crate::images;
+use crate::logs::{Logs, last_lines};
+use crate::managers::member;
 use crate::node::data_dir::DataDir;
+use crate::node::{Node, Parts};
+use crate::task::shared_networks;
 
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error(
-        "the data of {part} is missing on this node: put it back into {}, or begin anew with `clusterctl volume \
-         reset {part}`",
-        folder.display()
-    )]
-    Missing { part: String, folder: PathBuf },
-    #[error("volume {name}: preparing its folder")]
-    Folder {
-        name: String,
-        #[source]
-        source: io::Error,
-    },
-    #[error("volume {name}: mounting {subpath} of it")]
-    Subpath {
-        name: String,
-        subpath: String,
-        #[source]
-        source: io::Error,
-    },
-    #[error("volume {name}: finding the address of {host}")]
-    Address {
-        name: String,
-        host: String,
-        #[source]
-        source: io::Error,
-    },
-    #[error("volume {name} cannot be mounted: {problem}")]
-    Mount { name: String, problem: String },
-}
-
-/// Where a volume is on this node.
-enum Location {
-    /// Made with what the image has, if it is not there.
-    Folder(PathBuf),
-    /// Mounted for this task alone.
-    Mounted(PathBuf),
-}
-
-/// The mount of a volume that a task names. Blocking.
-pub fn mount(
-    volumes: &Volumes,
-    assignment: &Assignment,
-    name: &str,
-    wanted: &WantedMount,
-) -> Result<Mount, Error> {
-    let (target, ro) = (PathBuf::from(&wanted.target), wanted.read_only);
-    let options = &assignment.spec.container.options;
-    let how = options.volume_mounts.get(&wanted.target).cloned().unwrap_or_default();
-    let place = place(volumes, assignment, name)?;
-    if !how.subpath.is_empty() {
-        let (Location::Folder(volume) | Location::Mounted(volume)) = &place;
-        let mounts = &assignment.spec.container.mounts;
-        let number = mounts.iter().position(|mount| mount.target == wanted.target).unwrap_or(0);
-        // Names of volumes have no colon.
-        let at = volumes.node.data.mounts(assignment.task).join(format!("{name}:{number}"));
-        let mounted = match how.file_mode {
-            0 => {
-                let user = assignment.spec.container.user.as_deref();
-                subpath::mount(volume, &how.subpath, user, &at)
-            }
-            mode => laid::mount_file(volume, &how.subpath, mode, &at),
-        };
-        mounted.map_err(|source| Error::Subpath {
-            name: name.to_owned(),
-            subpath: how.subpath,
-            source,
-        })?;
-        return Ok(Mount::Bind { source: at, target, ro });
-    }
-    Ok(match place {
-        Location::Folder(host_path) => {
-            Mount::Volume { host_path, target, ro, no_copy: how.no_copy }
-        }
-        Location::Mounted(source) => Mount::Bind { source, target, ro },
+pub fn new(node: &Node) -> Volumes {
+    Volumes::new(LocalNode {
+        id: node.id.clone(),
+        name: node.name.clone(),
+        data: node.data.volumes(),
+        allowed_binds: node.allowed_binds.clone(),
+        backup_bandwidth_kib: node.backup_bandwidth_kib,
+        runtime: node.parts.runtime.clone(),
+        file_systems: node.parts.file_systems.clone(),
+        services: Arc::new(node.parts.clone()),
     })
 }
 
-fn place(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<Location, Error> {
-    let Some(given) = assignment.volumes.iter().find(|given| given.name == name) else {
-        return Ok(Location::Folder(volumes.node.data.volume(name)));
-    };
-    let Some(copy) = &given.copy else {
-        return Ok(Location::Mounted(elsewhere::mount(&volumes.node, assignment.task, given)?));
-    };
-    let folder = volumes.node.data.part(copy);
-    let kept = sized::kept(&folder, given.size_bytes);
-    let missing = |folder: PathBuf| {
-        let part = match copy.part {
-            PartName::Node(_) => volumes.node.name.clone(),
-            part => part.to_string(),
+/// The first btrfs image raises the version of the data directory, so that older workers refuse it.
+pub fn image_files(data: DataDir) -> ImageFiles {
+    ImageFiles::new(data.volumes(), move || member::note_btrfs(&data).map_err(io::Error::other))
+}
+
+#[async_trait]
+impl NodeServices for Parts {
+    async fn pull_image(&self, image: &str) -> io::Result<()> {
+        images::fetch(&*self.images, image).await.map_err(io::Error::other)
+    }
+
+    fn network_namespace(&self, container: &str) -> Option<PathBuf> {
+        self.network.namespace(container)
+    }
+
+    fn network_owner(&self, labels: &BTreeMap<String, String>) -> Option<TaskId> {
+        labels.get(shared_networks::LABEL)?.parse().ok()
+    }
+}
+
+pub(crate) fn of_task(assignment: &Assignment) -> TaskVolumes<'_> {
+    TaskVolumes {
+        id: assignment.task,
+        container: &assignment.spec.container,
+        given: &assignment.volumes,
+    }
+}
+
+/// Returns the copies that the task's container uses, or `None` if it uses none.
+pub(crate) fn attachment(data: &DataDir, assignment: &Assignment) -> Option<HeldData> {
+    let slot = format!("{}.{}", assignment.service_name, assignment.slot);
+    HeldData::of(&data.volumes(), slot, &assignment.volumes)
+}
+
+/// Takes snapshots of the volumes that the task writes, if it is the first task of its revision. Blocking.
+pub(crate) fn snapshot_before_start(volumes: &Volumes, assignment: &Assignment) {
+    let writer = Writer { service: assignment.service.to_string(), revision: assignment.revision };
+    let written =
+        assignment.volumes.iter().filter(|given| assignment.spec.writes_volume(&given.name));
+    snapshots::before_start(volumes, &writer, written);
+}
+
+/// Serves all that other workers bring, their last lines too. Does not end but for an error.
+pub async fn serve_peers(
+    volumes: Arc<Volumes>,
+    copies: Arc<Copies>,
+    logs: Arc<Logs>,
+) -> io::Result<()> {
+    let socket = volumes.node.data.worker_socket();
+    let _ = fs::remove_file(&socket);
+    let listener = UnixListener::bind(&socket)?;
+    fs::set_permissions(&socket, fs::Permissions::from_mode(0o600))?;
+    loop {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            // For example, the process is out of file descriptors for a moment.
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection for volume data");
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                continue;
+            }
         };
-        Error::Missing { part: format!("{name}/{part}"), folder }
-    };
-    if given.written && !kept.exists() {
-        return Err(missing(kept));
-    }
-    let claim = volumes.claims.claim(folder.clone(), assignment.task.0);
-    let host_path = sized::open(&volumes.node.parts.file_systems, &claim, given.form());
-    let host_path = host_path.map_err(|source| Error::Folder { name: name.to_owned(), source })?;
-    if given.written && !host_path.exists() {
-        return Err(missing(host_path));
-    }
-    Ok(Location::Folder(host_path))
-}
-
-/// Where the data of a volume is that was prepared for a task.
-pub fn folder(volumes: &Volumes, assignment: &Assignment, name: &str) -> Result<PathBuf, Error> {
-    let is_it = |given: &&GivenVolume| given.name == name && given.copy.is_none();
-    match assignment.volumes.iter().find(is_it) {
-        Some(given) => Ok(elsewhere::folder(&volumes.node.data, assignment.task, given)),
-        None => match place(volumes, assignment, name)? {
-            Location::Folder(folder) | Location::Mounted(folder) => Ok(folder),
-        },
-    }
-}
-
-/// The task's container has ended, and what it claimed is free. Never removes what is in a folder: it may still be
-/// mounted. Blocking.
-pub fn unmount(data: &DataDir, task: TaskId, claims: Vec<Claim>) {
-    let folder = data.mounts(task);
-    for mounted in fs::read_dir(&folder).into_iter().flatten().flatten() {
-        unmount_at(&mounted.path());
-    }
-    remove_empty(&folder);
-    for claim in claims {
-        elsewhere::release(data, &claim);
-    }
-}
-
-fn unmount_at(folder: &Path) {
-    // A container may have a volume at several places.
-    while umount2(folder, MntFlags::MNT_DETACH).is_ok() {}
-    remove_empty(folder);
-}
-
-/// Another file system begins there.
-fn is_mounted(folder: &Path) -> io::Result<bool> {
-    let above = folder.parent().unwrap_or(folder);
-    match (fs::metadata(folder), fs::metadata(above)) {
-        (Ok(folder), Ok(above)) => Ok(folder.dev() != above.dev()),
-        (Err(error), _) | (_, Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        (Err(error), _) | (_, Err(error)) => Err(error),
-    }
-}
-
-fn remove_empty(folder: &Path) {
-    // Files are mounted over files.
-    let removed = match folder.is_file() {
-        true => fs::remove_file(folder),
-        false => fs::remove_dir(folder),
-    };
-    match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, folder = %folder.display(), "a mount of a volume stays behind");
-        }
-        _ => {}
+        let (copies, logs) = (copies.clone(), logs.clone());
+        tokio::spawn(async move {
+            let served = match Opened::read(stream).await {
+                Ok(opened) if opened.line == last_lines::OPENING => {
+                    if let Opened { sender: Some(sender), mut stream, .. } = opened
+                        && let Err(error) = logs.kept.receive(&sender, &mut stream).await
+                    {
+                        tracing::debug!(node_id = sender, %error, "last lines broke off");
+                    }
+                    return;
+                }
+                // The other worker left without a word.
+                Ok(opened) if opened.line.is_empty() => return,
+                Ok(opened) => copies.serve_opened(opened).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = served {
+                tracing::warn!(%error, "data of a volume broke off on its way here");
+            }
+        });
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use cluster_daemon::{OnError, Scope};
 use cluster_identity::TlsIdentity;
 use cluster_model::NodeDescription;
+use cluster_volume::Volumes;
 use cluster_wire::object::description_to_pb;
 use tokio::sync::{Notify, watch};
 
@@ -32,7 +33,6 @@ use crate::node::health::Health;
 use crate::node::{Announced, Node, Parts};
 use crate::scraping::Scraping;
 use crate::task::{self, Supervision, Tasks};
-use crate::volumes::Volumes;
 
 /// The task that fails with [`crate::managers::session::Removed`], and with nothing else.
 pub const SESSION: &str = "session";

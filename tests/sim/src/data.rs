@@ -11,7 +11,7 @@ mod shelved;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cluster_worker::volumes::sized::image;
+use cluster_volume::storage::image_files::image;
 
 /// The one file that tasks have.
 pub const LOG: &str = "log";

@@ -11,16 +11,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_daemon::lock;
-use cluster_model::volume::PartCopy;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::{Observed, State};
+use cluster_volume::Volumes;
+use cluster_volume::error::TransferError;
+use cluster_volume::orders::named;
+use cluster_volume::storage::attachments::LABEL;
+use cluster_volume::storage::file_systems::plain::PlainFolders;
+use cluster_volume::storage::file_systems::{FileSystems as _, Form};
+use cluster_volume::storage::mount_refs::Claims;
+use cluster_volume::transfer::Carrier;
 use cluster_worker::node::data_dir::DataDir;
-use cluster_worker::volumes::Volumes;
-use cluster_worker::volumes::claims::Claims;
-use cluster_worker::volumes::file_systems::plain::PlainFolders;
-use cluster_worker::volumes::file_systems::{FileSystems as _, Form};
-use cluster_worker::volumes::holds::LABEL;
-use cluster_worker::volumes::work::Carrier;
 use serde::Deserialize;
 
 use crate::data::{LOG, files_of};
@@ -42,23 +43,19 @@ impl Shelves {
 
 #[async_trait]
 impl Carrier for Shelves {
-    async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), String> {
-        let named = |copy: &Option<pb::PartCopy>| -> Result<PartCopy, String> {
-            let pb::PartCopy { volume, volume_id, part, epoch } = copy.clone().ok_or("no copy")?;
-            Ok(PartCopy { volume_id, part: part.parse()?, epoch, volume })
-        };
+    async fn carry(&self, volumes: &Volumes, item: &pb::SendPart) -> Result<(), TransferError> {
         let from = volumes.node.data.part(&named(&item.from)?);
         if item.last {
             volumes.holds.idle(&from).await;
         }
         tokio::time::sleep(COPYING).await;
         let folders = lock(&self.0);
-        let other = folders.get(&item.node_id).ok_or("nobody knows the other node")?;
-        let to = DataDir::new(other).part(&named(&item.to)?);
+        let other = folders.get(&item.node_id).ok_or(TransferError::PeerAddress("address"))?;
+        let to = DataDir::new(other).volumes().part(&named(&item.to)?);
         if let Some(stored) = item.stored.as_ref().filter(|stored| stored.size_bytes > 0) {
             let form = Form { size_bytes: stored.size_bytes, btrfs: stored.btrfs };
             let claim = Claims::default().claim(to.clone(), 0);
-            PlainFolders.mount(&claim, form).map_err(|error| error.to_string())?;
+            PlainFolders.mount(&claim, form)?;
         }
         let (from, to) = (files_of(&from), files_of(&to));
         let copied = fs::create_dir_all(&to).and_then(|()| match fs::read(from.join(LOG)) {
@@ -66,7 +63,7 @@ impl Carrier for Shelves {
             // Nobody wrote yet.
             Err(_) => Ok(()),
         });
-        copied.map_err(|error| error.to_string())
+        Ok(copied?)
     }
 }
 

@@ -15,14 +15,14 @@ use cluster_image::{Image, ImageConfig, Progress, Reference};
 use cluster_model::NodeDescription;
 use cluster_model::spec::Resources;
 use cluster_runtime::{ContainerId, Observed, Runtime, Script, SimulatedRuntime};
+use cluster_volume::replication::Copies;
+use cluster_volume::work;
 use cluster_worker::assignments::{Stamp, store};
 use cluster_worker::managers::join;
 use cluster_worker::managers::member::Member;
 use cluster_worker::node::data_dir::DataDir;
 use cluster_worker::node::simulated::{self, SimulatedBalancers};
 use cluster_worker::node::{Images, Parts};
-use cluster_worker::volumes::copies::Copies;
-use cluster_worker::volumes::work;
 use cluster_worker::worker::{self, Setup};
 use futures::FutureExt as _;
 use tokio::sync::watch;
@@ -149,10 +149,10 @@ impl WorkerHost {
             self.runtime.end(&container.id, None, Some(9));
         }
         let data = DataDir::new(&self.dir);
-        if data.leases().exists() {
-            std::fs::remove_dir_all(data.leases())?;
+        if data.volumes().leases().exists() {
+            std::fs::remove_dir_all(data.volumes().leases())?;
         }
-        self.disk.lose_power(&data.parts())
+        self.disk.lose_power(&data.volumes().parts())
     }
 }
 

@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::{Desired, ServiceId, TaskId, TaskSpec};
+use cluster_volume::orders::GivenVolume;
 use serde::{Deserialize, Serialize};
 
-use crate::assignments::{Assignment, GivenVolume, Stamp, Table};
+use crate::assignments::{Assignment, Stamp, Table};
 use crate::node::durable;
 
 const VERSION: u32 = 1;

@@ -77,7 +77,7 @@ pub(super) async fn prepare(
         bridge: bridge.config().subnet,
         router: router.is_some().then(|| pinned(&args.run_dir)).transpose()?,
         resolv_conf: RESOLV_CONF.into(),
-        worker: Some(data.worker_socket()),
+        worker: Some(data.volumes().worker_socket()),
         names_senders: true,
         ingress: Some(IngressSocket { path: ingress::tasks_socket(data), uid: ingress_user.uid }),
     };

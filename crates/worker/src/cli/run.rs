@@ -17,6 +17,10 @@ use cluster_image::{ImageStore, RegistryOptions};
 use cluster_model::validate;
 use cluster_runtime::embedded::cdi_folders;
 use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime};
+use cluster_volume::replication::Copies;
+use cluster_volume::replication::protocol::MeshDialer;
+use cluster_volume::replication::protocol::btrfs::SendStreams;
+use cluster_volume::transfer::sender::Rsync;
 use tokio::sync::watch;
 
 use super::shutdown::extend_stop_timeout;
@@ -33,11 +37,6 @@ use crate::node::Parts;
 use crate::node::data_dir::DataDir;
 use crate::node::describe;
 use crate::node::{disk, panic_notice};
-use crate::volumes::copies::Copies;
-use crate::volumes::rounds::MeshDialer;
-use crate::volumes::rounds::btrfs::SendStreams;
-use crate::volumes::sending::Rsync;
-use crate::volumes::sized::ImageFiles;
 use crate::worker::{self, Setup, Worker};
 use crate::{ingress, traffic, volumes};
 
@@ -235,7 +234,7 @@ async fn begin(
             logins: Logins::default(),
         }),
         network: network.handle(),
-        file_systems: Arc::new(ImageFiles::new(data.clone())),
+        file_systems: Arc::new(volumes::image_files(data.clone())),
         balancers: Arc::new(network.traffic.clone()),
     };
     let allowed_binds = args.allow_bind.iter().map(|folder| {
@@ -263,12 +262,12 @@ async fn begin(
     let carrier = Arc::new(copies.carrier(carrier));
     // Data and traffic depend on the loops with `OnError::Shutdown`. If one panics, the worker exits to be restarted.
     scope.spawn("copies", OnError::Shutdown, copies.clone().run());
-    scope.spawn("volumes", OnError::Shutdown, volumes::work::run(volumes.clone(), carrier));
-    scope.spawn("backups", OnError::Shutdown, volumes::backup::run(volumes.clone()));
+    scope.spawn("volumes", OnError::Shutdown, cluster_volume::work::run(volumes.clone(), carrier));
+    scope.spawn("backups", OnError::Shutdown, cluster_volume::backup::run(volumes.clone()));
     scope.spawn_cooperative("forwarding", OnError::Log, |stop| {
         worker.forwarding.clone().run(args.listen_address(advertise), stop)
     });
-    let receiving = volumes::receiving::run(volumes.clone(), copies.clone(), worker.logs.clone());
+    let receiving = volumes::serve_peers(volumes.clone(), copies.clone(), worker.logs.clone());
     scope.spawn("data", OnError::Shutdown, receiving);
     let room = keep_room(node.clone(), kept_images.clone(), args.image_disk_limit);
     scope.spawn("images", OnError::Log, room);

@@ -48,7 +48,7 @@ impl StopRequest {
     /// Whether the tasks of leased volumes must stop and send their last changes. systemd sends the same signal for a
     /// restart and for a reboot, so its queue of jobs decides.
     pub async fn needs_final_rounds(self, data: &DataDir) -> bool {
-        let leases = std::fs::read_dir(data.leases());
+        let leases = std::fs::read_dir(data.volumes().leases());
         if !leases.is_ok_and(|mut files| files.next().is_some()) {
             return false;
         }

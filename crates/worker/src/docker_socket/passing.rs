@@ -57,6 +57,19 @@ struct Opened {
     output: Streaming<ServeDockerResponse>,
 }
 
+/// Why no stream to a manager was opened.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error("no answer")]
+    Timeout,
+    #[error("the worker has no session yet")]
+    NoSession,
+    #[error("{}", chain(.0))]
+    Connect(#[from] cluster_identity::ConnectError),
+    #[error("{}", .0.message())]
+    Manager(#[from] tonic::Status),
+}
+
 impl Way {
     pub fn new(task: TaskId, manager: watch::Receiver<Option<Manager>>) -> Self {
         Self { task, manager, channel: Mutex::default() }
@@ -78,7 +91,7 @@ impl Way {
                     _ = manager.wait_for(is_other) => {}
                 }
             }
-            Err(reason) => drop(to.write_all(unavailable(&reason).as_bytes()).await),
+            Err(reason) => drop(to.write_all(unavailable(&reason.to_string()).as_bytes()).await),
         }
         // Closing with unread input would show the program an error in place of the answer's end.
         let _ = to.shutdown().await;
@@ -86,8 +99,8 @@ impl Way {
     }
 
     /// Nothing of the request has been sent yet, so it is safe to try again.
-    async fn open_patiently(&self) -> Result<Opened, String> {
-        let mut reason = "no answer".to_owned();
+    async fn open_patiently(&self) -> Result<Opened, OpenError> {
+        let mut reason = OpenError::Timeout;
         let trying = async {
             loop {
                 match self.open().await {
@@ -100,20 +113,20 @@ impl Way {
         timeout(MANAGER_WITHIN, trying).await.map_err(|_| reason)
     }
 
-    async fn open(&self) -> Result<Opened, String> {
+    async fn open(&self) -> Result<Opened, OpenError> {
         let (address, channel) = self.channel()?;
         let (input, requests) = mpsc::channel(1);
         // Empty until now.
         let _ = input.try_send(ServeDockerRequest { task_id: self.task.to_string(), data: vec![] });
         let opened =
             DispatcherClient::new(channel).serve_docker(ReceiverStream::new(requests)).await;
-        let output = opened.map_err(|status| status.message().to_owned())?.into_inner();
+        let output = opened?.into_inner();
         Ok(Opened { address, input, output })
     }
 
-    fn channel(&self) -> Result<(String, Channel), String> {
+    fn channel(&self) -> Result<(String, Channel), OpenError> {
         let manager = self.manager.borrow().clone();
-        let Manager { address, tls } = manager.ok_or("the worker has no session yet")?;
+        let Manager { address, tls } = manager.ok_or(OpenError::NoSession)?;
         let mut kept = lock(&self.channel);
         if let Some(kept) = kept.as_ref().filter(|(with, _)| *with == address) {
             return Ok(kept.clone());
@@ -125,7 +138,7 @@ impl Way {
             connection_window: CONNECTION_WINDOW,
             ..ChannelOptions::default()
         };
-        let channel = connect_lazy(&address, &tls, &options).map_err(|error| chain(&error))?;
+        let channel = connect_lazy(&address, &tls, &options)?;
         Ok(kept.insert((address, channel)).clone())
     }
 }

@@ -8,16 +8,16 @@ use cluster_network::router::{Exit, Exits};
 use cluster_pb::control::v1::exec_response::Item as ToUser;
 use cluster_pb::control::v1::{AddressTried, ExecEnded, NameTried, TryName};
 
-use super::{Left, User};
+use super::{ExecError, User};
 use crate::node::{Node, container_id};
 
 /// Fails when the user has left.
-pub async fn run(
+pub(super) async fn run(
     node: &Node,
     task: TaskId,
     wanted: &TryName,
     user: &User,
-) -> Result<ExecEnded, String> {
+) -> Result<ExecEnded, ExecError> {
     let port = u16::try_from(wanted.port).ok().filter(|port| *port != 0);
     let id = container_id(task);
     let tried = match node.parts.network.try_name(id.as_str(), &wanted.name, port).await {
@@ -27,8 +27,7 @@ pub async fn run(
     let exits = node.parts.network.exits().await;
     let tried =
         NameTried { addresses: told(&tried.addresses, &exits), tasks: told(&tried.tasks, &exits) };
-    let left = |_: Left| "the user has left".to_owned();
-    user.send(ToUser::NameTried(tried)).await.map_err(left)?;
+    user.send(ToUser::NameTried(tried)).await?;
     Ok(ExecEnded { exit_code: Some(0), reason: String::new() })
 }
 

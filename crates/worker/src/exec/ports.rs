@@ -9,17 +9,17 @@ use cluster_pb::control::v1::exec_response::Item;
 use cluster_pb::control::v1::{ClosedPorts, ExecEnded};
 
 use super::program::refused;
-use super::{Left, User};
+use super::{ExecError, User};
 use crate::node::{Node, container_id};
 use crate::task::ports::default_port;
 
 /// Fails if the client has disconnected.
-pub async fn run(
+pub(super) async fn run(
     node: &Node,
     task: TaskId,
     requested: &[u32],
     user: &User,
-) -> Result<ExecEnded, String> {
+) -> Result<ExecEnded, ExecError> {
     let failed = |reason: &str| Ok(ExecEnded { exit_code: None, reason: reason.to_owned() });
     let id = container_id(task);
     let default_port = match node.parts.runtime.inspect(&id).await {
@@ -45,6 +45,6 @@ pub async fn run(
         })
     });
     let response = Item::ClosedPorts(ClosedPorts { ports: ports.collect() });
-    user.send(response).await.map_err(|_: Left| "the client has disconnected".to_owned())?;
+    user.send(response).await?;
     Ok(ExecEnded { exit_code: Some(0), reason: String::new() })
 }

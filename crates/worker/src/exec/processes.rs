@@ -6,11 +6,11 @@ use cluster_pb::control::v1::processes::Process;
 use cluster_pb::control::v1::{ExecEnded, Processes};
 
 use super::program::refused;
-use super::{Left, User};
+use super::{ExecError, User};
 use crate::node::{Node, container_id};
 
 /// Fails when the user has left.
-pub async fn run(node: &Node, task: TaskId, user: &User) -> Result<ExecEnded, String> {
+pub(super) async fn run(node: &Node, task: TaskId, user: &User) -> Result<ExecEnded, ExecError> {
     let found = match node.parts.runtime.processes(&container_id(task)).await {
         Ok(found) => found,
         Err(error) => return Ok(refused(&error)),
@@ -24,6 +24,6 @@ pub async fn run(node: &Node, task: TaskId, user: &User) -> Result<ExecEnded, St
         command: process.command,
     });
     let listed = ToUser::Processes(Processes { processes: processes.collect() });
-    user.send(listed).await.map_err(|_: Left| "the user has left".to_owned())?;
+    user.send(listed).await?;
     Ok(ExecEnded { exit_code: Some(0), reason: String::new() })
 }

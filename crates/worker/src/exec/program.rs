@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 
 use super::toolbox::{self, Toolbox};
-use super::{Left, User, next};
+use super::{ExecError, User, next};
 use crate::node::{Node, container_id};
 
 /// Bytes of input that may wait for the program.
@@ -35,13 +35,13 @@ const TIDY_MAX: Duration = Duration::from_secs(5);
 const KILLED: u32 = 128 + 9;
 
 /// Runs it to its end. Fails when the user has left; the program is gone then.
-pub async fn run(
+pub(super) async fn run(
     node: &Node,
     task: TaskId,
     mut start: ExecStart,
     said: &mut Streaming<ExecRequest>,
     user: &User,
-) -> Result<ExecEnded, String> {
+) -> Result<ExecEnded, ExecError> {
     let Some(wanted) = start.toolbox.take() else {
         return run_in(node, &container_id(task), start, said, user).await;
     };
@@ -71,12 +71,12 @@ pub async fn run(
 }
 
 /// Resolves when the user has had enough of waiting, or has left.
-async fn wants_out(said: &mut Streaming<ExecRequest>) -> Result<(), String> {
+async fn wants_out(said: &mut Streaming<ExecRequest>) -> Result<(), ExecError> {
     loop {
         match next(said).await? {
             Some(FromUser::Signal(_)) => return Ok(()),
             Some(_) => {}
-            None => return Err("the user has left".to_owned()),
+            None => return Err(ExecError::Disconnected),
         }
     }
 }
@@ -87,7 +87,7 @@ async fn run_in(
     start: ExecStart,
     said: &mut Streaming<ExecRequest>,
     user: &User,
-) -> Result<ExecEnded, String> {
+) -> Result<ExecEnded, ExecError> {
     let (reads, is_copy) = (start.input, start.copy.is_some());
     let starting = node.parts.runtime.exec(id, spec(start));
     let starting = tokio::time::timeout(START_MAX, starting);
@@ -99,10 +99,9 @@ async fn run_in(
             return Ok(ExecEnded { exit_code: None, reason });
         }
     };
-    let left = |_: Left| "the user has left".to_owned();
-    user.send(ToUser::Started(ExecStarted {})).await.map_err(left)?;
+    user.send(ToUser::Started(ExecStarted {})).await?;
     if reads {
-        user.send(ToUser::Credit(INPUT_MAX as u64)).await.map_err(left)?;
+        user.send(ToUser::Credit(INPUT_MAX as u64)).await?;
     }
     let ExecSession { stdin, stdout, stderr, exit, signals, terminal } = session;
     let control = Control { signals, terminal };
@@ -114,7 +113,7 @@ async fn run_in(
             tokio::try_join!(copy(stdout, user, ToUser::Stdout), copy(stderr, user, ToUser::Stderr))
         };
         let (exit, outputs) = tokio::join!(exit, outputs);
-        outputs.map_err(left)?;
+        outputs?;
         Ok(ended(exit))
     };
     let (mut ending, mut feeding) = (pin!(ending), pin!(feed(stdin, waiting, &unread, user)));
@@ -205,7 +204,7 @@ async fn copy(
     mut output: impl AsyncRead + Unpin,
     user: &User,
     wrap: fn(Vec<u8>) -> ToUser,
-) -> Result<(), Left> {
+) -> Result<(), ExecError> {
     let mut chunk = vec![0; CHUNK];
     // An output that cannot be read has ended.
     while let Ok(length @ 1..) = output.read(&mut chunk).await {
@@ -220,13 +219,13 @@ async fn hear(
     input: mpsc::UnboundedSender<Vec<u8>>,
     unread: &AtomicUsize,
     control: &Control,
-) -> String {
+) -> ExecError {
     let mut input = Some(input);
     loop {
         match next(said).await {
             Ok(Some(FromUser::Input(bytes))) if !bytes.is_empty() => {
                 if unread.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len() > INPUT_MAX {
-                    return "the user sent more input than was allowed".to_owned();
+                    return ExecError::InputOverflow;
                 }
                 // A program that reads nothing any more loses nothing.
                 let _ = input.as_ref().map(|input| input.send(bytes));
@@ -245,7 +244,7 @@ async fn hear(
                 }
             }
             Ok(Some(FromUser::Start(_) | FromUser::Input(_))) => {}
-            Ok(None) => return "the user has left".to_owned(),
+            Ok(None) => return ExecError::Disconnected,
             Err(reason) => return reason,
         }
     }

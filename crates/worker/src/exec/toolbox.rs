@@ -47,7 +47,7 @@ impl Toolbox {
         let Some(beside) = running.and_then(|container| container.pid) else {
             return Err(unknown("the task's container has ended"));
         };
-        let spec = spec(node, task, &image, args, start, beside).map_err(unknown)?;
+        let spec = spec(node, task, &image, args, start, beside)?;
         let toolbox = Self { id: spec.id.clone(), _image: image };
         let made = async {
             runtime.create(&spec).await?;
@@ -119,10 +119,10 @@ fn spec(
     args: Vec<String>,
     start: &ExecStart,
     beside: u32,
-) -> Result<ContainerSpec, String> {
+) -> Result<ContainerSpec, ExecEnded> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let id = format!("{PREFIX}{task}-{}", NEXT.fetch_add(1, Ordering::Relaxed));
-    let id = ContainerId::new(id).map_err(|error| error.to_string())?;
+    let id = ContainerId::new(id).map_err(|error| unknown(error.to_string()))?;
     let root = ImageRoot { volumes: Vec::new(), ..ImageRoot::from(image) };
     let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let files = FILES.map(|name| (node.data.task(task).join(name), name));

@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use super::batch::{Batch, Entry};
 use super::ledger::{Cause, Gap};
-use super::link::{Answer, Failure, Link};
+use super::link::Link;
+use super::outcome::{Answer, Failure};
 use super::source::Source;
 
 /// Then what is settled is written down, and the rest read again.

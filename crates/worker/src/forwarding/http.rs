@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use reqwest::Url;
 use rustls::ClientConfig;
 
-use super::link::{Answer, CONNECT_TIMEOUT, Failure};
+use super::outcome::{Answer, CONNECT_TIMEOUT, Failure, SetupError};
 use super::{loki, otlp};
 
 /// Of an answer's body, what is read; and of that, what users see.
@@ -37,7 +37,7 @@ impl Client {
         published: Option<SocketAddr>,
         tls: Option<ClientConfig>,
         secret: &[u8],
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SetupError> {
         let scheme = if address.is_tls { "https" } else { "http" };
         let login = address.login.as_ref().map(|login| format!("{}@", login.expose()));
         let (login, path) = (login.unwrap_or_default(), address.path.expose());
@@ -45,9 +45,10 @@ impl Client {
         let mut server = address.clone();
         server.port = port;
         let url = Url::parse(&format!("{scheme}://{login}{}{path}", server.server()));
-        let url = url.map_err(|error| format!("its URL cannot be used: {error}"))?;
+        let url = url.map_err(|error| SetupError::Url(error.into()))?;
 
-        let given = log_target::headers(secret).map_err(|why| format!("its secret {why}"))?;
+        let given =
+            log_target::headers(secret).map_err(|why| SetupError::Secret(why.to_string()))?;
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("cluster-worker/", env!("CARGO_PKG_VERSION")))
             .default_headers(header_map(&given)?)
@@ -61,7 +62,7 @@ impl Client {
         } else if is_loopback || address.host == "localhost" {
             builder = builder.no_proxy();
         }
-        let client = builder.build().map_err(|error| cause(&error))?;
+        let client = builder.build().map_err(|error| SetupError::Client(cause(&error)))?;
         let private = given.iter().map(|(_, value)| *value).chain([path, &login]);
         let words = private.flat_map(|text| text.split([' ', '/', '?', '&', '=', ':', '@']));
         let credentials = words.filter(|word| word.len() >= CREDENTIAL_MIN).map(str::to_owned);
@@ -141,22 +142,22 @@ impl Client {
     }
 }
 
-fn header_map(headers: &[(&str, &str)]) -> Result<HeaderMap, String> {
+fn header_map(headers: &[(&str, &str)]) -> Result<HeaderMap, SetupError> {
     let header = |(name, value): &(&str, &str)| {
         let mut value = HeaderValue::from_str(value).ok()?;
         value.set_sensitive(true);
         Some((HeaderName::from_bytes(name.as_bytes()).ok()?, value))
     };
     let map: Option<HeaderMap> = headers.iter().map(header).collect();
-    map.ok_or_else(|| "its secret has a header that HTTP does not allow".to_owned())
+    map.ok_or(SetupError::Header)
 }
 
 /// For plain HTTP, which must also work on a machine without CAs.
-fn trusting_nobody() -> Result<ClientConfig, String> {
+fn trusting_nobody() -> Result<ClientConfig, SetupError> {
     let provider = rustls::crypto::ring::default_provider().into();
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| error.to_string())?;
+    let builder = builder.map_err(|error| SetupError::Client(error.to_string()))?;
     Ok(builder.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth())
 }
 

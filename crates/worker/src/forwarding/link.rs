@@ -10,10 +10,9 @@ use cluster_model::log_target::{Address, Format};
 use cluster_pb::dispatcher::v1 as pb;
 
 use super::batch::Batch;
+use super::outcome::{Answer, Failure, SetupError};
 use super::{http, loki, otlp, syslog};
 
-/// It includes the name's look-up, in which the C library waits 5 s for a name server that is down.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long, because a batch that is given up on may still arrive, and then arrives twice.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -27,53 +26,20 @@ enum Client {
     Syslog(syslog::Client),
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
-    Taken,
-    /// It has kept the others, and must not get any of them again.
-    Partly {
-        dropped: u64,
-        why: String,
-    },
-    /// The same request would be refused again.
-    Refused {
-        why: String,
-        is_too_large: bool,
-    },
-}
-
-/// The lines are sent again later.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Failure {
-    pub why: String,
-    /// What the target asked for.
-    pub retry_after: Duration,
-    /// A smaller batch may pass.
-    pub may_be_size: bool,
-}
-
-impl Failure {
-    pub fn new(why: impl Into<String>) -> Self {
-        Self { why: why.into(), retry_after: Duration::ZERO, may_be_size: false }
-    }
-}
-
 impl Link {
     /// Connects to nothing yet. Blocking: it reads the machine's CAs.
-    pub fn new(order: &pb::LogOrder, own_address: IpAddr) -> Result<Self, String> {
+    pub fn new(order: &pb::LogOrder, own_address: IpAddr) -> Result<Self, SetupError> {
         let address = Address::parse(&order.url);
-        let address =
-            address.map_err(|_| "this worker does not know such addresses; upgrade it")?;
+        let address = address.map_err(|_| SetupError::UnknownAddress)?;
         let published = match order.published_port.map(u16::try_from) {
             None => None,
             Some(Ok(port @ 1..)) => Some(SocketAddr::new(own_address, port)),
             Some(_) => {
-                let Address { host, port, .. } = &address;
-                return Err(format!("no published port leads to port {port} of service `{host}`"));
+                return Err(SetupError::Unpublished { service: address.host, port: address.port });
             }
         };
         let tls = address.is_tls.then(|| cluster_image::tls_trusting(&order.ca)).transpose();
-        let tls = tls.map_err(|error| error.to_string())?;
+        let tls = tls.map_err(|error| SetupError::Client(error.to_string()))?;
         let client = match (address.format, tls) {
             (Format::Syslog, Some(tls)) => {
                 Client::Syslog(syslog::Client::new(&address, published, tls)?)

@@ -14,9 +14,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::Forwarding;
-use super::batch::{Batch, Reader};
+use super::batch::Batch;
 use super::delivery::Delivery;
-use super::link::{Failure, Link};
+use super::link::Link;
+use super::outcome::Failure;
+use super::reader::Reader;
 
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Batches shrink when a target finds them too large, and grow back slowly.
@@ -105,7 +107,7 @@ impl Sender {
             let stored;
             (reader, stored) = blocking(move || {
                 reader.settle(&batch, &delivery);
-                let stored = reader.finish_round();
+                let stored = reader.finish_round().map_err(|error| error.to_string());
                 (reader, stored)
             })
             .await?;
@@ -139,7 +141,7 @@ impl Sender {
             let (order, own_address) = (order.clone(), self.own_address);
             match blocking(move || Link::new(&order, own_address)).await? {
                 Ok(link) => self.link = Some(link),
-                Err(why) => delivery.failure = Some(Failure::new(why)),
+                Err(error) => delivery.failure = Some(Failure::new(error.to_string())),
             }
         }
         if let Some(link) = &self.link {

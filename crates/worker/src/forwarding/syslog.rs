@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 
 use super::batch::{Entry, Stream};
 use super::http::cause;
-use super::link::{CONNECT_TIMEOUT, Failure};
+use super::outcome::{CONNECT_TIMEOUT, Failure, SetupError};
 
 /// A longer line becomes several messages. With its header it stays below the 8 KiB at which rsyslog cuts.
 const TEXT_BYTES_MAX: usize = 7680;
@@ -37,11 +37,11 @@ impl Client {
         address: &Address,
         published: Option<SocketAddr>,
         tls: ClientConfig,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SetupError> {
         let name = ServerName::try_from(address.host.clone());
         Ok(Self {
             server: published.map_or_else(|| address.server(), |at| at.to_string()),
-            name: name.map_err(|_| "no certificate can have its host as a name")?,
+            name: name.map_err(|_| SetupError::ServerName)?,
             tls: Arc::new(tls).into(),
         })
     }

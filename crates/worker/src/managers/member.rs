@@ -114,6 +114,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn btrfs_raises_the_version_permanently() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(dir.path());
+        let version = || durable::version(&std::fs::read(dir.member()).unwrap()).unwrap();
+        let member = Member { name: "worker-1".into(), boot: 3, managers: vec!["a:1".into()] };
+        member.store(&dir).unwrap();
+        assert_eq!(version(), 1);
+        note_btrfs(&dir).unwrap();
+        assert_eq!(Member::load(&dir).unwrap().as_ref(), Some(&member));
+        member.store(&dir).unwrap();
+        assert_eq!(version(), 2);
+    }
+
+    #[test]
     fn remembers_and_learns() {
         let dir = tempfile::tempdir().unwrap();
         let dir = DataDir::new(dir.path());

@@ -56,6 +56,7 @@ use crate::scraping::Scraping;
 use crate::task::{Supervision, Tasks};
 use crate::{exec, logs};
 
+use cluster_volume::storage::image_files;
 use ended::{Ended, from_status, log_end};
 use exchange::{Handlers, Outgoing};
 
@@ -186,7 +187,7 @@ impl Agent {
             knows_exec: true,
             metrics_port: self.scraping.chosen_port.map(u32::from),
             mtu: self.node.parts.network.mtu(),
-            volume_room_bytes: crate::volumes::sized::room(&self.node.data).unwrap_or(0),
+            volume_room_bytes: image_files::room(&self.node.data.volumes()).unwrap_or(0),
             lacks_btrfs: !self.node.parts.file_systems.supports_btrfs(),
             encryption: self.node.parts.network.encryption().map(|encryption| pb::Encryption {
                 public_key: encryption.public_key,
@@ -213,7 +214,12 @@ impl Agent {
         let scope = self.scope.child("session");
         let turn = scope.child("images");
         let handlers = Handlers {
-            images: ImageRequests::new(self.shared.volumes.clone(), channel, turn),
+            images: ImageRequests::new(
+                self.node.clone(),
+                self.shared.volumes.clone(),
+                channel,
+                turn,
+            ),
             logs: logs::Requests::new(&self.node, &self.shared.logs, tls.clone(), address, scope),
             exec: exec::Host::new(&self.node, tls, address, &self.programs),
             usage: UsageReports::begin(&self.meter, &self.tls),

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use cluster_identity::{TlsIdentity, now_unix};
 use cluster_pb::dispatcher::v1 as pb;
+use cluster_runtime::lease::Moment;
 use tokio::sync::watch;
 
-use crate::contact::Moment;
 use crate::node::Balancers;
 
 /// Clocks that differ by less are not worth a warning.

@@ -151,7 +151,8 @@ fn statvfs(path: &Path) -> Option<Space> {
 
 /// The mounts that people care about, by mount point. Those of single tasks come and go with them, and are left out.
 fn mounts<'a>(table: &'a str, data: &DataDir) -> BTreeMap<String, Mount<'a>> {
-    let of_tasks = [data.memory().to_owned(), data.containers(), data.tasks(), data.all_mounts()];
+    let of_tasks =
+        [data.memory().to_owned(), data.containers(), data.tasks(), data.volumes().all_mounts()];
     let is_ignored = |point: &Path| {
         IGNORED_FOLDERS.iter().any(|folder| point.starts_with(folder))
             || of_tasks.iter().any(|folder| point.starts_with(folder) && point != folder)

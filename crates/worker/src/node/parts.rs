@@ -17,11 +17,11 @@ use cluster_network::{Containers, Endpoints, Unheard};
 use cluster_pb::dispatcher::v1::Logins;
 use cluster_runtime::Runtime;
 use cluster_runtime::spec::HOST_NETNS;
+use cluster_volume::storage::file_systems::FileSystems;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::networks::Networks;
-use crate::volumes::file_systems::FileSystems;
 
 /// Images of this node.
 #[async_trait]

@@ -12,10 +12,10 @@ use cluster_image::{Image, ImageConfig, Progress, Reference};
 use cluster_network::mesh::{HostPort, HostPortError};
 use cluster_network::{Endpoints, Unheard};
 use cluster_runtime::Runtime;
+use cluster_volume::storage::file_systems::plain::PlainFolders;
 use tokio::sync::watch;
 
 use crate::node::{Attached, Balancers, Images, Network, NetworkError, Parts, Place};
-use crate::volumes::file_systems::plain::PlainFolders;
 
 /// Parts around a runtime, usually a simulated one.
 pub fn parts(runtime: Arc<dyn Runtime>, balancers: Arc<SimulatedBalancers>) -> Parts {

@@ -92,18 +92,19 @@ pub async fn run(
             let what = format!("GET http://{address}{path}");
             let asking = async {
                 let stream = node.parts.network.connect_probe(address).await;
-                get(stream.map_err(|error| error.to_string())?, address, path).await
+                get(stream.map_err(|error| Fault::Container(error.to_string()))?, address, path)
+                    .await
             };
-            (what, tokio::time::timeout(timeout, asking).await.map(own))
+            (what, tokio::time::timeout(timeout, asking).await)
         }
         Check::Tcp { port } => {
             let address = address(*port)?;
             let connecting = async {
                 let connected = node.parts.network.connect_probe(address).await;
-                connected.map(|_| ()).map_err(|error| error.to_string())
+                connected.map(|_| ()).map_err(|error| Fault::Container(error.to_string()))
             };
             let what = format!("connecting to {address}");
-            (what, tokio::time::timeout(timeout, connecting).await.map(own))
+            (what, tokio::time::timeout(timeout, connecting).await)
         }
     };
     match checked {
@@ -112,10 +113,6 @@ pub async fn run(
         Ok(Err(Fault::Node(why))) => Err(Fault::Node(format!("{what}: {why}"))),
         Err(_) => Err(Fault::Container(format!("{what}: no answer within {timeout:?}"))),
     }
-}
-
-fn own(said: Result<(), String>) -> Result<(), Fault> {
-    said.map_err(Fault::Container)
 }
 
 /// A check that is one text is run by the image's SHELL, as in Docker (`getShell` of moby). Specs have it as a line for
@@ -204,7 +201,7 @@ fn shown(text: &str) -> String {
 }
 
 /// Redirections are not followed: they are an answer.
-async fn get(stream: TcpStream, address: SocketAddr, path: &str) -> Result<(), String> {
+async fn get(stream: TcpStream, address: SocketAddr, path: &str) -> Result<(), Fault> {
     // Anything else would not be a path but another form of request.
     let slash = if path.starts_with('/') { "" } else { "/" };
     let request = hyper::Request::get(format!("{slash}{path}"))
@@ -212,9 +209,9 @@ async fn get(stream: TcpStream, address: SocketAddr, path: &str) -> Result<(), S
         .header(hyper::header::USER_AGENT, "cluster-worker")
         .header(hyper::header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|error| error.to_string())?;
+        .map_err(|error| Fault::Container(error.to_string()))?;
     let connection = http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connection.map_err(|error| chain(&error))?;
+    let (mut sender, connection) = connection.map_err(|error| Fault::Container(chain(&error)))?;
     tokio::pin!(connection);
     let asked = sender.send_request(request);
     tokio::pin!(asked);
@@ -223,10 +220,10 @@ async fn get(stream: TcpStream, address: SocketAddr, path: &str) -> Result<(), S
         // Closed: what was answered before is answered still.
         _ = &mut connection => asked.await,
     };
-    let status = answer.map_err(|error| chain(&error))?.status();
+    let status = answer.map_err(|error| Fault::Container(chain(&error)))?.status();
     match status.as_u16() {
         200..=399 => Ok(()),
-        _ => Err(format!("status {status}")),
+        _ => Err(Fault::Container(format!("status {status}"))),
     }
 }
 
@@ -266,7 +263,10 @@ mod tests {
             let got = get(stream, address, "/health?full=1").await;
             match error {
                 None => assert_eq!(got, Ok(()), "{answer:?}"),
-                Some(text) => assert!(got.as_ref().unwrap_err().contains(text), "{got:?}"),
+                Some(text) => assert!(
+                    matches!(&got, Err(Fault::Container(why)) if why.contains(text)),
+                    "{got:?}"
+                ),
             }
         }
     }

@@ -6,19 +6,21 @@ use std::path::{Path, PathBuf};
 
 use cluster_model::secrets::{Content, FileUse};
 use cluster_model::spec::MountKind;
+use cluster_volume::Volumes;
+use cluster_volume::error::MountError;
+use cluster_volume::storage::seed_files::{self, LaidFile};
 
 use super::mounts::enclosing_mount;
 use super::{Missing, Secrets};
 use crate::assignments::Assignment;
-use crate::volumes::laid::{self, LaidFile};
-use crate::volumes::{self, Volumes};
+use crate::volumes;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
     Missing(#[from] Missing),
     #[error(transparent)]
-    Volume(#[from] volumes::Error),
+    Volume(#[from] MountError),
     #[error("laying files of the cluster into volume {name}")]
     Laying {
         name: String,
@@ -41,7 +43,7 @@ pub fn write(secrets: &Secrets, volumes: &Volumes, assignment: &Assignment) -> R
         laid.entry(name).or_default().push((path, content, using));
     }
     for (name, files) in laid {
-        let folder = volumes::folder(volumes, assignment, name)?;
+        let folder = cluster_volume::mount::folder(volumes, volumes::of_task(assignment), name)?;
         let file = |(path, content, using): &'_ (PathBuf, Content, &FileUse)| LaidFile {
             path: path.clone(),
             content: content.expose().to_vec(),
@@ -50,7 +52,7 @@ pub fn write(secrets: &Secrets, volumes: &Volumes, assignment: &Assignment) -> R
         };
         let files: Vec<LaidFile> = files.iter().map(file).collect();
         let failed = |source| Error::Laying { name: name.to_owned(), source };
-        for path in laid::lay(&folder, &files).map_err(failed)? {
+        for path in seed_files::lay(&folder, &files).map_err(failed)? {
             let path = path.display();
             tracing::info!(volume = name, %path, "a program changed this file: its new version is not taken");
         }

@@ -89,7 +89,7 @@ pub fn tmpfs_folder(
     }
     let place = container.mounts.iter().position(|other| other == mount).unwrap_or(0);
     // Names of volumes have no colon.
-    let folder = data.mounts(assignment.task).join(format!(":{place}"));
+    let folder = data.volumes().mounts(assignment.task).join(format!(":{place}"));
     fs::create_dir_all(&folder).map_err(at("creating", &folder))?;
     let MountKind::Tmpfs { size_bytes } = mount.kind else { return Ok(None) };
     let size = if size_bytes == 0 { FOLDER_BYTES } else { size_bytes };

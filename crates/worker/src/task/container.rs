@@ -11,6 +11,9 @@ use cluster_model::spec::{
 };
 use cluster_network::names::hostname;
 use cluster_runtime::{ContainerId, ContainerSpec, ImageRoot, Limits, Mount};
+use cluster_volume::Volumes;
+use cluster_volume::error::MountError;
+use cluster_volume::storage::attachments::{self, HeldData};
 
 use crate::assignments::Assignment;
 use crate::docker_socket;
@@ -20,8 +23,7 @@ use crate::probe::check::SHELL_LABEL;
 use crate::probe::plan;
 use crate::secrets::{self, Secrets};
 use crate::task::{names, options};
-use crate::volumes::holds::{self, HeldData};
-use crate::volumes::{self, Volumes};
+use crate::volumes;
 
 /// Labels that a later start of the worker reads.
 pub const SERVICE_LABEL: &str = "cluster.service-name";
@@ -63,7 +65,7 @@ pub enum Error {
     #[error(transparent)]
     Secrets(#[from] secrets::mounts::Error),
     #[error(transparent)]
-    Volumes(#[from] volumes::Error),
+    Volumes(#[from] MountError),
     #[error(transparent)]
     File(#[from] durable::Error),
 }
@@ -99,11 +101,11 @@ pub fn build(
     spec.options.filled_later = wanted.options.files.iter().any(|using| using.writable);
     spec.options.attended = wanted.labels.contains_key(ATTENDED_LABEL);
     spec.options.open_stdin = wanted.labels.contains_key(OPEN_STDIN_LABEL);
-    spec.options.lease = volumes.leases.of_task(assignment);
+    spec.options.lease = volumes.leases.of_task(&assignment.volumes);
     spec.read_only_root = wanted.read_only;
     spec.netns.clone_from(&attached.netns);
     spec.labels = wanted.labels.clone();
-    label(&mut spec, assignment, image, HeldData::of(&node.data, assignment));
+    label(&mut spec, assignment, image, volumes::attachment(&node.data, assignment));
     if node.legacy_defaults {
         spec.labels.remove(plan::BESIDE_LABEL);
     }
@@ -194,7 +196,7 @@ fn label(spec: &mut ContainerSpec, assignment: &Assignment, image: &Image, held:
     let unknown = of_image.filter(|_| spec.stop_signal.or(spec.image.stop_signal).is_none());
     spec.labels.extend(unknown.map(|signal| (UNKNOWN_SIGNAL_LABEL.to_owned(), signal)));
     let held = held.and_then(|held| serde_json::to_string(&held).ok());
-    spec.labels.extend(held.map(|held| (holds::LABEL.to_owned(), held)));
+    spec.labels.extend(held.map(|held| (attachments::LABEL.to_owned(), held)));
 }
 
 /// The ports that the image's programs listen on for TCP, as far as it says.
@@ -239,7 +241,9 @@ fn user_mount(
             let source = bind_source(node, &wanted.target, source)?;
             Mount::Bind { source, target, ro }
         }
-        MountKind::Volume { name } => volumes::mount(volumes, assignment, name, wanted)?,
+        MountKind::Volume { name } => {
+            cluster_volume::mount::mount(volumes, volumes::of_task(assignment), name, wanted)?
+        }
         MountKind::Tmpfs { size_bytes } => {
             match secrets::mounts::tmpfs_folder(secrets, &node.data, assignment, wanted)? {
                 Some(source) => Mount::Bind { source, target, ro },

@@ -12,8 +12,11 @@ pub struct Ending {
     pub error: Option<String>,
     pub exit_code: Option<i32>,
     pub oom: bool,
+    /// Whether `error` already says that the disk is full.
+    names_full_disk: bool,
 }
 
+const FULL: &str = "the disk of this node is full";
 const RESTARTED: &str = "the machine was restarted";
 
 /// Whether a machine that went down may have ended it so: everything is killed then, and nobody may be left to write
@@ -23,9 +26,21 @@ pub fn fits_power_off(exit: &Exit) -> bool {
 }
 
 impl Ending {
+    fn new(state: Observed, error: Option<String>) -> Self {
+        Self { state, error, exit_code: None, oom: false, names_full_disk: false }
+    }
+
     /// It never started.
     pub fn rejected(error: String) -> Self {
-        Self { state: Observed::Rejected, error: Some(error), exit_code: None, oom: false }
+        Self::new(Observed::Rejected, Some(error))
+    }
+
+    /// Like [`Self::rejected`], but names a full disk first, because the kernel's message is at the end of `error`.
+    pub fn rejected_in_preparation(error: String) -> Self {
+        if !error.contains(&std::io::Error::from_raw_os_error(libc::ENOSPC).to_string()) {
+            return Self::rejected(error);
+        }
+        Self { names_full_disk: true, ..Self::rejected(format!("{FULL}: {error}")) }
     }
 
     /// It failed, by itself or before it ran.
@@ -36,10 +51,9 @@ impl Ending {
     /// The disk with the node's containers was full when it failed, which few programs say clearly. That
     /// is the node's failure, so it costs no attempt.
     pub fn on_full_disk(mut self) -> Self {
-        const FULL: &str = "the disk of this node is full";
         self.state = Observed::Lost;
         self.error = Some(match self.error {
-            Some(error) if error.contains(FULL) => error,
+            Some(error) if self.names_full_disk => error,
             Some(error) => format!("{error}; {FULL}"),
             None => FULL.to_owned(),
         });
@@ -52,7 +66,7 @@ impl Ending {
             true => (Observed::Lost, RESTARTED),
             false => (Observed::Failed, "the container has vanished from the node"),
         };
-        Self { state, error: Some(error.to_owned()), exit_code: None, oom: false }
+        Self::new(state, Some(error.to_owned()))
     }
 
     /// It was ended here for a reason of this node's own; its container may tell a code.
@@ -61,12 +75,12 @@ impl Ending {
     pub fn doomed(why: String, cut_off: bool, exit: Option<&Exit>) -> Self {
         let exit_code = exit.and_then(Exit::shell_code).map(i32::from);
         let state = if cut_off { Observed::Lost } else { Observed::Failed };
-        Self { state, error: Some(why), exit_code, oom: false }
+        Self { exit_code, ..Self::new(state, Some(why)) }
     }
 
     /// It was asked to end and had no container that could have told a code.
     pub fn asked() -> Self {
-        Self { state: Observed::Shutdown, error: None, exit_code: None, oom: false }
+        Self::new(Observed::Shutdown, None)
     }
 
     /// Its container ended; `asked` says whether the managers wanted that, `halted` whether the machine
@@ -86,7 +100,7 @@ impl Ending {
         } else {
             (Observed::Failed, Some(describe(exit)))
         };
-        Self { state, error, exit_code, oom: exit.oom_killed() }
+        Self { exit_code, oom: exit.oom_killed(), ..Self::new(state, error) }
     }
 
     /// It was asked to end and had to be killed: its connections were cut, and whoever waited for it
@@ -111,7 +125,7 @@ impl Ending {
     }
 
     pub fn report(self, task: TaskId, at_ms: u64) -> StatusReport {
-        let Self { state, error, exit_code, oom } = self;
+        let Self { state, error, exit_code, oom, .. } = self;
         let error = error.map(Into::into);
         StatusReport { error, exit_code, oom, ..StatusReport::new(task, state, at_ms) }
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster_volume::Volumes;
 use tokio::sync::{Semaphore, watch};
 
 use super::roster::Roster;
@@ -14,7 +15,6 @@ use crate::node::Node;
 use crate::probe::Checker;
 use crate::report::Outbox;
 use crate::secrets::Secrets;
-use crate::volumes::Volumes;
 
 /// Tasks that are being set up or started at once: enough to keep the cores busy.
 const STARTING_MAX: usize = 6;
@@ -45,7 +45,7 @@ impl Supervision {
             contact: Contact::load(node.data.contact()),
             checker: Arc::new(Checker::new(node.clone(), secrets.clone())),
             secrets,
-            volumes: Arc::new(Volumes::new(node.clone())),
+            volumes: Arc::new(crate::volumes::new(node)),
             forwarding: Arc::new(Forwarding::new(&node.data, &node.name)),
             logs: Arc::default(),
             outbox: Outbox::default(),

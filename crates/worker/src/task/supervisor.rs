@@ -37,7 +37,7 @@ use crate::task::Supervision;
 use crate::task::ending::Ending;
 use crate::task::machine::{self, Action, Container, Facts, Goal, Stopping};
 use crate::task::record::Record;
-use crate::volumes::claims::Claim;
+use cluster_volume::storage::mount_refs::Claim;
 use gate::PendingGate;
 use listening::Awaited;
 use remarks::Remarks;

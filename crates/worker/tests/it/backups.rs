@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::back_up_part::Work;
+use cluster_volume::storage::file_systems::Form;
+use cluster_volume::storage::image_files;
+use cluster_volume::storage::subvolumes::Shelf;
+use cluster_volume::{Volumes, backup};
 use cluster_worker::node::Node;
-use cluster_worker::volumes::file_systems::Form;
-use cluster_worker::volumes::subvolumes::Shelf;
-use cluster_worker::volumes::{Volumes, backup, sized};
 use tokio::task::JoinSet;
 
 use crate::machine::{on_a_machine, processes, script};
@@ -37,7 +38,7 @@ struct Backups {
 
 impl Backups {
     fn start(node: &Arc<Node>) -> Self {
-        let (volumes, mut running) = (Arc::new(Volumes::new(node.clone())), JoinSet::new());
+        let (volumes, mut running) = (Arc::new(cluster_worker::volumes::new(node)), JoinSet::new());
         running.spawn(backup::run(volumes.clone()));
         Self { volumes, _running: running }
     }
@@ -59,13 +60,13 @@ impl Backups {
     /// As for a task.
     fn open(&self, epoch: u64, form: Form) -> PathBuf {
         let claim = self.volumes.claims.claim(self.copy(epoch), 0);
-        let data = sized::open(&self.volumes.node.parts.file_systems, &claim, form).unwrap();
-        sized::make_empty(&data).unwrap();
+        let data = image_files::open(&self.volumes.node.file_systems, &claim, form).unwrap();
+        image_files::make_empty(&data).unwrap();
         data
     }
 
     fn close(&self, epoch: u64) {
-        self.volumes.node.parts.file_systems.close(&self.copy(epoch)).unwrap();
+        self.volumes.node.file_systems.close(&self.copy(epoch)).unwrap();
     }
 
     fn backup(&self, ticket: u64, from: Option<pb::StoredCopy>) -> pb::BackUpPart {
@@ -190,7 +191,7 @@ fn a_snapshot_comes_back_into_every_kind_of_copy_and_only_once() {
 fn missing_data_pushes_no_backup_out_and_checks_leave_nothing() {
     on_a_machine(async |mut machine| {
         let (scope, node) = machine.begin().await;
-        let left = node.data.backups().join("scratch/9");
+        let left = node.data.volumes().backups().join("scratch/9");
         fs::create_dir_all(&left).unwrap();
         let backups = Backups::start(&node);
         fs::write(backups.open(1, FOLDER).join("file"), "rows").unwrap();
@@ -242,7 +243,8 @@ fn recovered_cluster_reads_the_backups_of_the_original_and_has_its_own_retention
         assert_eq!(backups.run(of_recovered(2, Work::Verify)).await.error, "");
         let practice = backups.run(of_recovered(3, Work::Backup)).await.backup.unwrap().id;
         assert_eq!(backups.run(backups.backup(4, stored(1, FOLDER))).await.error, "");
-        let (listed, foreign) = backup::list(&node, &backups.repository()).await.unwrap();
+        let (listed, foreign) =
+            backup::list(&backups.volumes.node, &backups.repository()).await.unwrap();
         assert_eq!((listed.len(), foreign), (2, vec![practice]));
         machine.stop(scope).await;
         machine

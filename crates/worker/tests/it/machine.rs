@@ -20,7 +20,6 @@ use cluster_worker::measure::Meter;
 use cluster_worker::node::data_dir::DataDir;
 use cluster_worker::node::host::{Bridged, Meshed};
 use cluster_worker::node::{Images, Node, Parts};
-use cluster_worker::volumes::sized::ImageFiles;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use tokio::sync::watch;
@@ -130,7 +129,7 @@ impl Machine {
             images: image.clone(),
             network: Arc::new(Bridged(bridge)),
             balancers: Arc::new(Meshed(mesh.clone())),
-            file_systems: Arc::new(ImageFiles::new(DataDir::new(dir.path()))),
+            file_systems: Arc::new(cluster_worker::volumes::image_files(DataDir::new(dir.path()))),
         };
         Self { manager, runtime, image, mesh, bench, dir, parts, tls, boot: 0 }
     }

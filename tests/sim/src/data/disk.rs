@@ -10,11 +10,12 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use cluster_daemon::lock;
-use cluster_worker::volumes::claims::Claim;
-use cluster_worker::volumes::file_systems::plain::PlainFolders;
-use cluster_worker::volumes::file_systems::{FileSystems, Form, Kind, Space};
-use cluster_worker::volumes::rounds::plain::WholeFolders;
-use cluster_worker::volumes::rounds::{Differences, Listing, Reader, Writer};
+use cluster_volume::error::TransferError;
+use cluster_volume::replication::protocol::plain::WholeFolders;
+use cluster_volume::replication::protocol::{Differences, Listing, Reader, Writer};
+use cluster_volume::storage::file_systems::plain::PlainFolders;
+use cluster_volume::storage::file_systems::{FileSystems, Form, Kind, Space};
+use cluster_volume::storage::mount_refs::Claim;
 
 use super::{LOG, within};
 
@@ -91,7 +92,7 @@ impl FileSystems for Disk {
         Ok(())
     }
 
-    async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), String> {
+    async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), TransferError> {
         PlainFolders.copy_files(from, to).await
     }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use cluster_identity::net::{Accept, Net};
-use cluster_worker::volumes::copies::Copies;
-use cluster_worker::volumes::rounds::{Connection, Dialer, Peer};
+use cluster_volume::replication::Copies;
+use cluster_volume::replication::protocol::{Connection, Dialer, Peer};
 use tokio::io::AsyncWriteExt as _;
 
 pub const MESH_PORT: u16 = 7101;

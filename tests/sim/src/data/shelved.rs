@@ -77,14 +77,15 @@ fn versions(copy: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 fn has_durable(state: &State, workers: &[WorkerHost], node: NodeId, copy: &PartCopy) -> bool {
     let name = state.node(node).map(|node| &node.name);
     workers.iter().filter(|worker| Some(&worker.name()) == name).any(|worker| {
-        let mut versions = versions(&DataDir::new(&worker.dir).part(copy));
+        let mut versions = versions(&DataDir::new(&worker.dir).volumes().part(copy));
         versions.any(|files| last_write(&files).is_some() && worker.disk.is_durable(&files))
     })
 }
 
 /// The last writes of all that is a part's data somewhere, or was set aside.
 fn stored(workers: &[WorkerHost]) -> BTreeSet<(Key, usize)> {
-    let volumes = workers.iter().flat_map(|worker| within(&DataDir::new(&worker.dir).parts()));
+    let volumes =
+        workers.iter().flat_map(|worker| within(&DataDir::new(&worker.dir).volumes().parts()));
     let copies = volumes.flat_map(|volume| within(&volume));
     let mut stored = BTreeSet::new();
     for copy in copies {

@@ -18,7 +18,8 @@ use crate::{cargo, image, setup};
 
 const MACHINE: &str = "worker-1";
 /// Their tests all run.
-const PACKAGES: [&str; 3] = ["cluster-network", "cluster-runtime", "cluster-worker"];
+const PACKAGES: [&str; 4] =
+    ["cluster-network", "cluster-runtime", "cluster-volume", "cluster-worker"];
 /// The main scenarios, as filters. Under emulation, each takes up to four minutes.
 const SCENARIOS: [&str; 10] = [
     "services::a_service_is_created_reached_scaled_updated_and_removed",

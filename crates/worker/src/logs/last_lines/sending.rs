@@ -9,13 +9,13 @@ use cluster_model::TaskId;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::logs::{LogFiles, MAX_RECORD, Position, Stamp, records};
 use cluster_runtime::{LogLine, OutputStream};
+use cluster_volume::replication::protocol::{Connection, Dialer, Peer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{CONFIRMED, Note, OPENING, PATIENCE, TASK_BYTES_MAX, TASKS_MAX};
 use crate::assignments::Table;
-use crate::volumes::rounds::{Connection, Dialer, Peer};
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// After a round that failed.

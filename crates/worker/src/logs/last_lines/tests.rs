@@ -8,6 +8,7 @@ use cluster_model::TaskId;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::logs::{LogFiles, records};
 use cluster_runtime::{LogLine, OutputStream};
+use cluster_volume::replication::protocol::{Connection, Dialer, Peer};
 use tokio::io::BufReader;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
@@ -15,7 +16,6 @@ use tokio::time::sleep;
 use super::keeping::{BYTES_MAX, KEPT_FOR, Kept};
 use super::sending::{self, Orders};
 use super::*;
-use crate::volumes::rounds::{Connection, Dialer, Peer};
 
 const TASK: TaskId = TaskId(7);
 /// More than one round.

@@ -1,9 +1,9 @@
 use std::time::Duration;
 
 use cluster_identity::{Ca, Role, Subject};
+use cluster_runtime::lease::Moment;
 
 use super::*;
-use crate::contact::Moment;
 
 const HOUR: u64 = 3600;
 const NOW: u64 = 1_790_000_000;

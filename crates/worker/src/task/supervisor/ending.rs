@@ -13,7 +13,6 @@ use crate::secrets;
 use crate::task::ending::{Ending, fits_power_off};
 use crate::task::machine::{Container, Goal, Stopping};
 use crate::task::record::Record;
-use crate::volumes;
 
 /// Longest wait for other workers' balancers before the stop signal.
 const WITHDRAWAL_MAX: Duration = Duration::from_secs(3);
@@ -197,7 +196,7 @@ impl Supervisor {
         let _ = cluster_daemon::blocking(move || {
             crate::docker_socket::discard(&data, task);
             secrets::mounts::discard(&data, task);
-            volumes::unmount(&data, task, claims);
+            cluster_volume::mount::unmount(&data.volumes(), task, claims);
         })
         .await;
     }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use cluster_daemon::date_ms;
 use cluster_runtime::{Exit, State};
+use cluster_volume::storage::attachments::{self, HeldData};
 
 use super::Supervisor;
 use crate::task::container::{GRACE_LABEL, STOP_SIGNAL_LABEL};
 use crate::task::ending::Ending;
 use crate::task::machine::Container;
 use crate::task::shared_networks;
-use crate::volumes::holds::{self, HeldData};
 
 impl Supervisor {
     pub(super) async fn ended(&mut self, ended: cluster_runtime::Result<Exit>) {
@@ -76,7 +76,7 @@ impl Supervisor {
             }
         };
         self.started |= container.state == State::Running;
-        let held = HeldData::from_label(container.labels.get(holds::LABEL));
+        let held = HeldData::from_label(container.labels.get(attachments::LABEL));
         // Also of one that ended while no worker was there: what it had is given up when that is settled.
         if let Some(held) = held.filter(|_| !self.facts.settled) {
             self.claims = held.claim(&self.shared.volumes.claims, self.task);

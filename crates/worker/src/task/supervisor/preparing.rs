@@ -10,6 +10,7 @@ use cluster_image::{Image, Phase, Progress, Reference};
 use cluster_model::Observed;
 use cluster_model::spec::PortSpec;
 use cluster_network::mesh::{HostPort, HostPortError};
+use cluster_volume::backup::isolation;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -24,8 +25,7 @@ use crate::task::container;
 use crate::task::ending::Ending;
 use crate::task::machine::{Container, Goal};
 use crate::task::shared_networks::{self, Owner};
-use crate::volumes::holds::HeldData;
-use crate::volumes::{isolation, snapshots};
+use crate::volumes;
 
 /// How often the progress of a pull is reported.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
@@ -154,7 +154,7 @@ impl Supervisor {
         let _place = shared.starting.acquire().await;
         self.record.created = true;
         self.record.boot = cluster_runtime::boot_id().ok();
-        let held = HeldData::of(&node.data, &assignment);
+        let held = volumes::attachment(&node.data, &assignment);
         self.claims =
             held.iter().flat_map(|held| held.claim(&shared.volumes.claims, self.task)).collect();
         let (record, dir) = (self.record.clone(), node.data.task(self.task));
@@ -202,7 +202,8 @@ impl Supervisor {
 
     pub(super) async fn start(&mut self) {
         let (node, shared) = (self.node.clone(), self.shared.clone());
-        if let Some(held) = self.assignment.as_ref().and_then(|task| HeldData::of(&node.data, task))
+        if let Some(held) =
+            self.assignment.as_ref().and_then(|task| volumes::attachment(&node.data, task))
         {
             // The last container of the slot may still write.
             let taken = shared.volumes.holds.take(self.task, &held);
@@ -224,7 +225,7 @@ impl Supervisor {
         let has_btrfs = |task: &Arc<Assignment>| task.volumes.iter().any(|given| given.btrfs);
         if let Some(assignment) = self.assignment.clone().filter(has_btrfs) {
             let volumes = shared.volumes.clone();
-            let snapshot = move || snapshots::before_start(&volumes, &assignment);
+            let snapshot = move || volumes::snapshot_before_start(&volumes, &assignment);
             if let Err(error) = cluster_daemon::blocking(snapshot).await {
                 return self.cannot_start(&error).await;
             }
@@ -337,16 +338,10 @@ impl Supervisor {
     }
 
     async fn reject_for(&mut self, reason: String) {
-        let text = name_full_disk(reason);
-        tracing::info!(error = text, "task rejected");
-        self.conclude(Ending::rejected(text), date_ms()).await;
+        let ending = Ending::rejected_in_preparation(reason);
+        tracing::info!(error = ending.error.as_deref(), "task rejected");
+        self.conclude(ending, date_ms()).await;
     }
-}
-
-/// What failed for lack of room says so only at its end.
-fn name_full_disk(text: String) -> String {
-    let full = text.contains(&std::io::Error::from_raw_os_error(libc::ENOSPC).to_string());
-    if full { format!("the disk of this node is full: {text}") } else { text }
 }
 
 /// Resolves when the task is to end, or the worker ends.

@@ -24,7 +24,7 @@ impl Supervisor {
     }
 
     fn lease(&self) -> Option<Lease> {
-        self.shared.volumes.leases.of_task(self.assignment.as_ref()?)
+        self.shared.volumes.leases.of_task(&self.assignment.as_ref()?.volumes)
     }
 
     fn is_lease_released(&self) -> bool {

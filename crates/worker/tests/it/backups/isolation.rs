@@ -1,7 +1,7 @@
 //! Clients cannot reach a task while its dump is restored.
 
 use cluster_pb::types::v1 as types;
-use cluster_worker::volumes::isolation::ensure;
+use cluster_volume::backup::isolation::ensure;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -100,7 +100,7 @@ fn peers_reach_an_isolated_task() {
         let peer = node.parts.network.attach(&id(2), None).await.unwrap().ip.unwrap().to_string();
         wait_for_client().await;
 
-        let (volumes, task) = (Volumes::new(node.clone()), id(1));
+        let (volumes, task) = (cluster_worker::volumes::new(&node), id(1));
         let request = format!("echo peer | nc {address} {TARGET_PORT} 2>/dev/null");
         for (peers, reply) in [(vec![], ""), (vec![peer.as_str()], "peer\n")] {
             volumes.follow(isolating(&peers, pb::VolumeWork::default()));

@@ -1,0 +1,71 @@
+//! Remembers that a repository is damaged.
+//!
+//! restic stores equal data only once, so a new backup may refer to damaged data although the volume is intact. A check
+//! that finds damage therefore stores a marker snapshot. While the marker exists, nothing is removed from the
+//! repository, and new backups are stored but reported as failed.
+//!
+//! The marker is in the repository, so every worker sees it, and it is gone when the user replaces the repository. If
+//! the user repairs the repository instead, a check of all its data removes the marker.
+
+use cluster_daemon::chain;
+use cluster_pb::dispatcher::v1 as pb;
+use cluster_restic::{Error, Label, Repository, Snapshot};
+
+use super::error::BackupError;
+
+/// The marker's method, host and file name. Lists and the retention ignore it, because no backup has this method or host.
+const MARKER: &str = "damaged";
+
+pub fn is_marked(snapshots: &[Snapshot]) -> bool {
+    snapshots.iter().any(|snapshot| snapshot.method == MARKER)
+}
+
+/// Awaits a read of the repository, and marks the repository if the read finds damage.
+pub async fn mark_on_damage<T>(
+    repository: &Repository,
+    item: &pb::BackUpPart,
+    read: impl Future<Output = Result<T, Error>>,
+) -> Result<T, BackupError> {
+    match read.await {
+        Err(Error::Damaged { said }) => {
+            if let Err(error) = Box::pin(mark(repository, &said)).await {
+                tracing::warn!(
+                    error = chain(&error),
+                    "failed to mark a backup repository as damaged"
+                );
+            }
+            Err(BackupError::Damaged { remedy: remedy(repository, item), output: said })
+        }
+        other => Ok(other?),
+    }
+}
+
+/// If the repository is marked, reads all its data, and removes the marker if the data is intact.
+pub async fn recheck(repository: &Repository, item: &pb::BackUpPart) -> Result<(), BackupError> {
+    let snapshots = repository.snapshots().await?;
+    let markers = snapshots.into_iter().filter(|snapshot| snapshot.method == MARKER);
+    let markers: Vec<String> = markers.map(|marker| marker.id).collect();
+    if markers.is_empty() {
+        return Ok(());
+    }
+    mark_on_damage(repository, item, repository.check(1, 1)).await?;
+    Ok(repository.remove(&markers).await?)
+}
+
+async fn mark(repository: &Repository, report: &str) -> Result<(), Error> {
+    if !is_marked(&repository.snapshots().await?) {
+        let label = Label { host: MARKER, method: MARKER, is_set_aside: false };
+        repository.store_bytes(label, MARKER, report.as_bytes()).await?;
+    }
+    Ok(())
+}
+
+pub fn remedy(repository: &Repository, item: &pb::BackUpPart) -> String {
+    let pb::PartCopy { volume, part, .. } =
+        item.from.clone().and_then(|from| from.copy).unwrap_or_default();
+    format!(
+        "move the contents of {} elsewhere, then run `clusterctl volume backup {volume}/{part}` and \
+         `clusterctl volume verify {volume}/{part}`",
+        repository.target().address()
+    )
+}

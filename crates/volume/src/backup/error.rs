@@ -1,0 +1,114 @@
+//! Errors of backups, checks and restores.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cluster_daemon::chain;
+
+use super::isolation::IsolationError;
+use crate::error::TransferError;
+use crate::orders::InvalidCopy;
+use crate::unwind::Panic;
+
+const PARTLY_READ: &str =
+    "the task may have read a part of the dump: look at its data, or restore again";
+
+/// The message includes all causes, because it is sent to the managers as one string.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("{}", chain(.0))]
+    Io(#[from] io::Error),
+    #[error("{}", chain(.0))]
+    Restic(#[from] cluster_restic::Error),
+    #[error("{}", chain(.0))]
+    InvalidTarget(#[from] cluster_restic::Invalid),
+    #[error(transparent)]
+    InvalidCopy(#[from] InvalidCopy),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error(transparent)]
+    Panic(#[from] Panic),
+    #[error("it was called off")]
+    Cancelled,
+    #[error("this worker is too old for it")]
+    UnknownWork,
+
+    #[error("the managers named no repository")]
+    NoRepository,
+    #[error("{}: the worker of {node} was started with --allow-bind for other folders", path.display())]
+    PathNotAllowed { path: PathBuf, node: String },
+    #[error("there is no backup {} at {address}", if id.is_empty() { "of this volume" } else { id })]
+    NotFound { id: String, address: String },
+    // Managers shorten long errors, so the remedy precedes restic's output.
+    #[error("the repository is damaged; {remedy}; restic reported: {output}")]
+    Damaged { remedy: String, output: String },
+    #[error(
+        "backup {id} was stored but may refer to damaged data, and no older one is removed; {remedy}"
+    )]
+    Untrusted { id: String, remedy: String },
+    #[error("{0}; enlarge the target, or lower --backup-keep")]
+    StillFull(#[source] Box<Self>),
+    #[error("{upload}; freeing space failed too: {source}")]
+    FreeSpace { upload: Box<Self>, source: Box<Self> },
+    #[error("the backup was made, but {advice}")]
+    StoredTooLarge { advice: String },
+    #[error("{id} is intact, but {advice}")]
+    VerifiedTooLarge { id: String, advice: String },
+    #[error("{id} had {expected} bytes, and has {found}")]
+    WrongSize { id: String, expected: u64, found: u64 },
+    #[error("the backup of another volume of its set was called off")]
+    SetCancelled,
+
+    #[error("no task runs that could run the command")]
+    NoTask,
+    #[error("the command needs a running task with /bin/sh: {}", chain(.0))]
+    Exec(#[source] cluster_runtime::Error),
+    #[error("the command did not start within {0:?}")]
+    StartTimeout(Duration),
+    #[error("the command made no progress for {} h", .0.as_secs() / 3600)]
+    IdleTimeout(Duration),
+    #[error("the command has no input")]
+    NoInput,
+    #[error("the {kind} command {how}{}{stderr}", if stderr.is_empty() { "" } else { ": " })]
+    CommandFailed { kind: &'static str, how: String, stderr: String },
+
+    #[error("backup {0} is a dump: it needs --restore-command")]
+    NeedsCommand(String),
+    #[error("backup {0} holds files, which no command reads")]
+    UnexpectedCommand(String),
+    #[error("files are restored only into a new copy, and this one is in use")]
+    CopyInUse,
+    #[error("the managers named data of another copy for a restore in place")]
+    WrongSource,
+    #[error("{source}; {advice}")]
+    VolumeFull { source: cluster_restic::Error, advice: String },
+    #[error("nothing was restored: {0}")]
+    Isolation(#[from] IsolationError),
+    #[error("it was cut off on {node}; {PARTLY_READ}")]
+    Interrupted { node: String },
+    #[error("the restore command did not read all of the dump")]
+    DumpNotConsumed,
+    #[error("{0}; {PARTLY_READ}")]
+    DumpPartlyRead(#[source] Box<Self>),
+
+    /// Names the step or the object that failed.
+    #[error("{context}: {source}")]
+    Context { context: String, source: Box<Self> },
+}
+
+impl BackupError {
+    pub(super) fn context(self, context: impl Into<String>) -> Self {
+        Self::Context { context: context.into(), source: Box::new(self) }
+    }
+
+    /// Returns whether the repository's target has no free space.
+    pub(super) fn is_target_full(&self) -> bool {
+        matches!(self, Self::Restic(cluster_restic::Error::Full { .. }) | Self::StillFull(_))
+    }
+}
+
+/// Returns the error of a result as the managers expect it: an empty message means success.
+pub(super) fn error_message(result: Result<(), BackupError>) -> String {
+    result.err().map(|error| error.to_string()).unwrap_or_default()
+}

@@ -1,0 +1,103 @@
+//! Errors of mounts and transfers.
+
+use std::io;
+use std::path::PathBuf;
+
+use cluster_daemon::chain;
+
+use crate::orders::InvalidCopy;
+use crate::unwind::Panic;
+
+pub(crate) const NO_RSYNC: &str = "rsync is not installed there: install the package rsync";
+
+#[derive(Debug, thiserror::Error)]
+pub enum MountError {
+    #[error(
+        "the data of {part} is missing on this node: put it back into {}, or begin anew with `clusterctl volume \
+         reset {part}`",
+        folder.display()
+    )]
+    Missing { part: String, folder: PathBuf },
+    #[error("volume {name}: preparing its folder")]
+    Folder {
+        name: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error("volume {name}: mounting {subpath} of it")]
+    Subpath {
+        name: String,
+        subpath: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error("volume {name}: finding the address of {host}")]
+    Address {
+        name: String,
+        host: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error("volume {name} cannot be mounted: {problem}")]
+    Mount { name: String, problem: String },
+}
+
+/// Why data was not copied. The message includes all causes, because it is sent to the managers as one string.
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    #[error("{}", chain(.0))]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    InvalidCopy(#[from] InvalidCopy),
+    #[error(transparent)]
+    Panic(#[from] Panic),
+    #[error("its data is missing: {} is not there", .0.display())]
+    DataMissing(PathBuf),
+    #[error("{path}: {source}")]
+    Unreadable { path: String, source: io::Error },
+    #[error("{path}: the worker of {node} was started with --allow-bind for other folders")]
+    PathNotAllowed { path: String, node: String },
+    #[error("{path} on {node} is not a folder")]
+    NotADirectory { path: String, node: String },
+    #[error("{NO_RSYNC}")]
+    RsyncNotInstalled,
+    #[error("rsync is not started with {}", .0.join(" "))]
+    RsyncOptions(Vec<String>),
+    #[error("rsync has no ends")]
+    RsyncPipes,
+    /// Holds the first line of rsync's error output, or its exit status.
+    #[error("{0}")]
+    RsyncFailed(String),
+    #[error("the other node has no {0}")]
+    PeerAddress(&'static str),
+    #[error("the connection to the other node: {}", chain(.0))]
+    Connection(#[source] io::Error),
+    #[error("the worker of the other node went away")]
+    PeerClosed,
+    #[error("the other node did not say that it has the data")]
+    Unconfirmed,
+    /// Holds the error message that the receiving worker sent.
+    #[error("{0}")]
+    Remote(String),
+    #[error("the other worker says what this release does not know: {0}")]
+    UnknownRequest(#[source] serde_json::Error),
+    #[error("{node} was not told to take in this data")]
+    NotOrdered { node: String },
+    #[error("{node} was told to take in this data from another node")]
+    WrongSender { node: String },
+    #[error("{node} is no longer told to take in this data")]
+    Cancelled { node: String },
+    #[error("on {node}: {source}")]
+    OnNode { node: String, source: Box<Self> },
+}
+
+impl TransferError {
+    /// Classifies a failure to start rsync.
+    pub(crate) fn from_spawn(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::NotFound {
+            Self::RsyncNotInstalled
+        } else {
+            Self::Io(error)
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The settings and services of the local node that volumes depend on.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use cluster_model::TaskId;
+use cluster_runtime::{ContainerId, Runtime};
+
+use crate::dirs::VolumeDirs;
+use crate::storage::file_systems::FileSystems;
+
+pub struct LocalNode {
+    pub id: String,
+    pub name: String,
+    pub data: VolumeDirs,
+    /// The directories that bind mounts may come from. An empty list allows all.
+    pub allowed_binds: Vec<PathBuf>,
+    /// The bandwidth limit for backups and checks with low priority, in KiB per second.
+    pub backup_bandwidth_kib: Option<u32>,
+    pub runtime: Arc<dyn Runtime>,
+    pub file_systems: Arc<dyn FileSystems>,
+    pub services: Arc<dyn NodeServices>,
+}
+
+/// Access to the worker's images and networks.
+#[async_trait]
+pub trait NodeServices: Send + Sync {
+    /// Pulls an image for a task that will follow its volume to this node.
+    async fn pull_image(&self, image: &str) -> io::Result<()>;
+    /// Returns the file that pins the network namespace of a container.
+    fn network_namespace(&self, container: &str) -> Option<PathBuf>;
+    /// Returns the task whose network a container with these labels shares.
+    fn network_owner(&self, labels: &BTreeMap<String, String>) -> Option<TaskId>;
+}
+
+/// Returns the id of a task's container, which equals the id of the task.
+pub(crate) fn container_id(task: TaskId) -> ContainerId {
+    // 13 letters and digits are always a valid id.
+    ContainerId::new(task.to_string()).unwrap_or_else(|_| unreachable!("task ids name containers"))
+}
+
+#[cfg(test)]
+pub(crate) mod testing;
