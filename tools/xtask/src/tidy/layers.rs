@@ -84,7 +84,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-wire",
             "cluster-identity",
             "cluster-daemon",
-            "cluster-image",
             "cluster-restic",
             "cluster-runtime",
             "cluster-network",
