@@ -1,9 +1,11 @@
 //! Generates the protobuf types and services. A compiler written in Rust reads the .proto files, so
 //! nobody needs protoc.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
+use protox::prost_reflect::{DescriptorPool, FieldDescriptor};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Asked at run time: the checkout may have been moved since this was compiled.
@@ -13,18 +15,61 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut files = Vec::new();
     collect(&root, &mut files)?;
     files.sort();
-    let descriptors = protox::compile(&files, [&root])?;
+    let mut compiler = protox::Compiler::new([&root])?;
+    compiler.include_source_info(true).include_imports(true).open_files(&files)?;
+    let descriptors = compiler.file_descriptor_set();
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    std::fs::write(out.join("versioned_fields.rs"), versioned_fields(&compiler.descriptor_pool()))?;
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
     tonic_prost_build::configure()
         .emit_rerun_if_changed(false)
         .btree_map(".")
         // Large, and mostly absent.
         .boxed(".cluster.types.v1.ContainerSpec.options")
+        .boxed(".cluster.types.v1.TaskConditions.closed_ports")
         .bytes(".cluster.raft")
         .codec_path("crate::codec::SmallCodec")
-        .compile_fds(descriptors)?;
+        .compile_fds_with_config(descriptors, config)?;
     Ok(())
+}
+
+/// Generates the table of `src/versions.rs`: each field that has the option `since`, or leads to such a field.
+fn versioned_fields(pool: &DescriptorPool) -> String {
+    let option = pool
+        .get_extension_by_name("cluster.types.v1.since")
+        .expect("version.proto defines the option");
+    let since = |field: &FieldDescriptor| {
+        field.options().get_extension(&option).as_enum_number().unwrap_or(0)
+    };
+    let type_name = |field: &FieldDescriptor| {
+        field.kind().as_message().map_or(String::new(), |it| it.full_name().into())
+    };
+    let all: Vec<FieldDescriptor> =
+        pool.all_messages().flat_map(|message| message.fields().collect::<Vec<_>>()).collect();
+    let mut messages = BTreeSet::new();
+    loop {
+        let fields =
+            all.iter().filter(|field| since(field) > 0 || messages.contains(&type_name(field)));
+        let parents: BTreeSet<String> =
+            fields.clone().map(|field| field.parent_message().full_name().into()).collect();
+        if parents == messages {
+            let rows = fields.map(|field| {
+                format!(
+                    "VersionedField {{ message: {:?}, number: {}, name: {:?}, since: {}, is_repeated: {}, type_name: {:?} }},\n",
+                    field.parent_message().full_name(),
+                    field.number(),
+                    field.name(),
+                    since(field),
+                    field.is_list(),
+                    type_name(field),
+                )
+            });
+            return format!("[\n{}]", rows.collect::<String>());
+        }
+        messages = parents;
+    }
 }
 
 fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {

@@ -10,7 +10,7 @@ use cluster_identity::{
     Ca, Context, DEFAULT_VALIDITY, Protocol, Role, Subject, TlsIdentity, TlsServer, now_unix,
     serve_tls,
 };
-use cluster_wire::releases;
+use cluster_wire::version;
 use prost::Message as _;
 use prost::bytes::{Buf, BufMut};
 use prost::encoding::{DecodeContext, WireType, encode_key, encode_varint, skip_field};
@@ -84,7 +84,9 @@ impl Service<http::Request<Body>> for Control {
         Box::pin(async move {
             let mut grpc = tonic::server::Grpc::new(ProstCodec::<Encoded, ()>::default());
             let mut answer = grpc.unary(say, request).await;
-            answer.headers_mut().insert(releases::KEY, releases::own().into());
+            answer
+                .headers_mut()
+                .insert(version::HEADER, (cluster_pb::types::v1::Release::Release04 as u32).into());
             Ok(answer)
         })
     }

@@ -1,35 +1,57 @@
-//! One number for a whole state.
+//! The hash of an encoded state.
 
-use std::io;
+use std::io::{self, Read, Write};
 
-use cluster_model::State;
+use cluster_model::{State, format};
 use sha2::{Digest as _, Sha256};
 
 use crate::Error;
 
-/// SHA-256 of the encoded state, in hexadecimal. Managers that applied the same log have the same;
-/// a state that is written and read again keeps it.
+/// Returns the SHA-256 of the encoded state, in hexadecimal. Managers that applied the same log get the same hash.
 pub fn state_hash(state: &State) -> Result<String, Error> {
-    let hashed = postcard::to_io(state, Hashing(Sha256::new())).map_err(Error::Encode)?;
-    Ok(hex::encode(hashed.0.finalize()))
+    let mut hashing = Hashing::new(io::sink());
+    format::encode_state(state, &mut hashing).map_err(Error::Encode)?;
+    Ok(hashing.finish())
 }
 
-/// The same of its bytes.
-pub(crate) fn of_encoded(mut state: impl io::Read) -> io::Result<String> {
-    let mut hashed = Hashing(Sha256::new());
-    io::copy(&mut state, &mut hashed)?;
-    Ok(hex::encode(hashed.0.finalize()))
+/// Hashes an encoded state while it is read or written. The first byte, which is the version, is not part of the hash.
+pub(crate) struct Hashing<T> {
+    inner: T,
+    hasher: Sha256,
+    bytes_to_skip: usize,
 }
 
-struct Hashing(Sha256);
+impl<T> Hashing<T> {
+    pub(crate) fn new(inner: T) -> Self {
+        Self { inner, hasher: Sha256::new(), bytes_to_skip: 1 }
+    }
 
-impl io::Write for Hashing {
+    pub(crate) fn finish(self) -> String {
+        hex::encode(self.hasher.finalize())
+    }
+
+    fn update(&mut self, bytes: &[u8]) -> usize {
+        let skipped = self.bytes_to_skip.min(bytes.len());
+        self.bytes_to_skip -= skipped;
+        self.hasher.update(&bytes[skipped..]);
+        bytes.len()
+    }
+}
+
+impl<T: Read> Read for Hashing<T> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.inner.read(buffer)?;
+        Ok(self.update(&buffer[..length]))
+    }
+}
+
+impl<T: Write> Write for Hashing<T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.update(bytes);
-        Ok(bytes.len())
+        let length = self.inner.write(bytes)?;
+        Ok(self.update(&bytes[..length]))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        self.inner.flush()
     }
 }

@@ -18,10 +18,12 @@ mod tests;
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
-use cluster_model::{State, state};
+use cluster_model::format::{self, FormatError};
+use cluster_model::{ClusterVersion, State};
 use serde::{Deserialize, Serialize};
 
 use blocks::{BlockReader, BlockWriter};
+use hash::Hashing;
 pub use hash::state_hash;
 
 const MAGIC: &[u8; 8] = b"CLUSTSNP";
@@ -31,8 +33,6 @@ const FORMAT: u32 = 1;
 const FIXED: usize = 8 + 4 + 4 + 4;
 /// Bound of the header: a few managers with their addresses.
 const HEADER_LIMIT: usize = 1 << 20;
-/// Largest single field of a state.
-const SCRATCH: usize = 16 << 20;
 /// Fast; the state is mostly small numbers and repeats.
 const LEVEL: i32 = 3;
 /// Fields go to and come from the compressor together, so many bytes at a time: most are of one byte.
@@ -114,19 +114,15 @@ pub enum Error {
     #[error("the snapshot's state hashes to {found}, its header says {stated}; take another copy")]
     OtherState { found: String, stated: String },
     #[error("the state cannot be encoded")]
-    Encode(#[source] postcard::Error),
+    Encode(#[source] FormatError),
     #[error("the snapshot's state cannot be understood by this program")]
-    Decode(#[source] postcard::Error),
+    Decode(#[source] FormatError),
     #[error("there is no cluster in the state yet")]
     NoCluster,
 }
 
 /// Writes a file. `out` is written to in pieces of some 256 KiB.
-pub fn write(header: &Header, state: &State, out: impl Write) -> Result<(), Error> {
-    write_as(state.format(), header, state, out)
-}
-
-fn write_as(format: u8, header: &Header, state: &State, mut out: impl Write) -> Result<(), Error> {
+pub fn write(header: &Header, state: &State, mut out: impl Write) -> Result<(), Error> {
     let io = |source| Error::Io { doing: "write the snapshot", source };
     let text = serde_json::to_vec(header).map_err(|error| io(io::Error::other(error)))?;
     let len = u32::try_from(text.len()).unwrap_or(u32::MAX);
@@ -143,8 +139,10 @@ fn write_as(format: u8, header: &Header, state: &State, mut out: impl Write) -> 
     let mut blocks = BlockWriter::new(out, None);
     let packer = zstd::Encoder::new(&mut blocks, LEVEL).map_err(io)?;
     let mut fields = BufWriter::with_capacity(FIELDS, packer);
-    fields.write_all(&[format]).map_err(io)?;
-    postcard::to_io(state, &mut fields).map_err(Error::Encode)?;
+    format::encode_state(state, &mut fields).map_err(|error| match error {
+        FormatError::Io(source) => io(source),
+        error => Error::Encode(error),
+    })?;
     let packer = fields.into_inner().map_err(|error| io(error.into_error()))?;
     packer.finish().map_err(io)?;
     blocks.finish().map(drop).map_err(io)
@@ -157,19 +155,15 @@ pub fn read_header(mut input: impl Read) -> Result<Header, Error> {
 
 /// Reads and checks a whole file: every block, the end, and the hash.
 pub fn read(input: impl Read) -> Result<(Header, State), Error> {
-    body(input, |blocks| {
-        let state = decode(blocks)?;
-        Ok((state_hash(&state)?, state))
-    })
+    body(input, decode)
 }
 
 /// Checks as much as [`read`], and understands nothing of the state: a newer program may have written it.
 pub fn check(input: impl Read) -> Result<Header, Error> {
     let hash = |blocks: &mut BlockReader<_>| {
-        let unpacked = zstd::Decoder::new(blocks).map_err(reading)?;
-        let mut unpacked = BufReader::with_capacity(FIELDS, unpacked);
-        unpacked.read_exact(&mut [0]).map_err(reading)?;
-        Ok((hash::of_encoded(unpacked).map_err(reading)?, ()))
+        let mut unpacked = Hashing::new(zstd::Decoder::new(blocks).map_err(reading)?);
+        io::copy(&mut unpacked, &mut io::sink()).map_err(reading)?;
+        Ok((unpacked.finish(), ()))
     };
     body(input, hash).map(|(header, ())| header)
 }
@@ -243,22 +237,20 @@ fn header(input: &mut impl Read) -> Result<(Header, u64), Error> {
     Ok((header, (FIXED + len) as u64))
 }
 
-fn decode(blocks: &mut impl Read) -> Result<State, Error> {
-    let unpacked = zstd::Decoder::new(blocks).map_err(reading)?;
+/// Returns the state and the hash of its bytes. A later release may encode the same state differently.
+fn decode<R: Read>(blocks: &mut BlockReader<R>) -> Result<(String, State), Error> {
+    let unpacked = Hashing::new(zstd::Decoder::new(blocks).map_err(reading)?);
     let mut unpacked = BufReader::with_capacity(FIELDS, unpacked);
-    let mut version = [0];
-    unpacked.read_exact(&mut version).map_err(reading)?;
-    if !(state::FIRST_FORMAT..=state::FORMAT).contains(&version[0]) {
-        return Err(Error::Newer { found: version[0].into(), known: state::FORMAT.into() });
-    }
-    // Holds one string or byte field at a time; fields are bounded far below this.
-    let mut scratch = vec![0; SCRATCH];
-    let (state, (mut rest, _)) =
-        postcard::from_io((unpacked, &mut scratch)).map_err(Error::Decode)?;
+    let state = format::decode_state(&mut unpacked).map_err(|error| match error {
+        FormatError::Newer(found) => {
+            Error::Newer { found: found.into(), known: ClusterVersion::CURRENT.into() }
+        }
+        error => Error::Decode(error),
+    })?;
     // The stream's own end is read too, so that all blocks are looked at.
-    let more = blocks::fill(&mut rest, &mut [0]).map_err(reading)?;
+    let more = blocks::fill(&mut unpacked, &mut [0]).map_err(reading)?;
     if more > 0 {
         return Err(Error::Damaged { offset: 0, what: "data follows the end of the state" });
     }
-    Ok(state)
+    Ok((unpacked.into_inner().finish(), state))
 }

@@ -102,13 +102,8 @@ fn a_frozen_file_reads_as_ever() {
 #[test]
 fn a_file_can_be_checked_by_programs_that_do_not_know_its_state() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/unknown-state.hex");
-    let (header, state, known) = file(3);
+    let (header, _, known) = file(3);
     assert_eq!(check(known.as_slice()).unwrap(), header);
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        let mut bytes = Vec::new();
-        write_as(u8::MAX, &header, &state, &mut bytes).unwrap();
-        std::fs::write(&path, hex::encode(&bytes)).unwrap();
-    }
     let unknown = hex::decode(std::fs::read_to_string(&path).unwrap().trim()).unwrap();
     assert!(matches!(read(unknown.as_slice()), Err(Error::Newer { .. })));
     assert_eq!(check(unknown.as_slice()).unwrap(), header);

@@ -10,7 +10,6 @@
 mod calls;
 mod dial;
 mod lists;
-mod older;
 mod renew;
 
 use std::any::Any;
@@ -18,11 +17,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use cluster_identity::{Context, TlsClient, TlsIdentity, find_connect_error};
+use cluster_model::ClusterVersion;
+use cluster_pb::VersionRequirement;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::control::v1::exec_request::Item;
 use cluster_wire::error::code_of;
-use cluster_wire::{Code, contacts, releases, time};
+use cluster_wire::{Code, contacts, time, version};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,7 +31,6 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-use self::older::Newer;
 use crate::clock::Clock;
 use crate::contexts::{self, Selection};
 use crate::error::{Error, Exit};
@@ -68,7 +68,7 @@ pub struct Client {
     /// The manager in use, by its index in the list.
     current: Option<(usize, Control)>,
     /// How much that manager understands, once it has responded.
-    understands: Option<u32>,
+    manager_version: Option<ClusterVersion>,
     /// Managers that responded but could not serve.
     useless: Vec<usize>,
     /// Whether the certificate was already checked for renewal.
@@ -102,7 +102,7 @@ impl Client {
             managers: context.contacts(),
             timeout,
             current: None,
-            understands: None,
+            manager_version: None,
             useless: Vec::new(),
             checked_expiry: false,
         })
@@ -127,7 +127,7 @@ impl Client {
     /// Takes the time and the managers' addresses from the headers of a response.
     fn learn(&mut self, headers: &MetadataMap) {
         time::told(headers).into_iter().for_each(|now_ms| self.clock.set(now_ms));
-        self.understands = Some(releases::understands(headers));
+        self.manager_version = Some(version::of_manager(headers));
         let header = headers.get(contacts::KEY).and_then(|header| header.to_str().ok());
         let addresses = contacts::decode(header.unwrap_or_default());
         if !self.context.learn(&addresses) {
@@ -155,43 +155,45 @@ impl Client {
         if let Some((place, _)) = self.current.take() {
             self.useless.push(place);
         }
-        self.understands = None;
+        self.manager_version = None;
     }
 
     /// Refuses fields that the manager in use would ignore. If it has not yet reported how much it understands, another
     /// request finds that out.
-    async fn check(&mut self, control: &Control, newer: &Newer) -> Result<(), Status> {
-        if newer.is_empty() {
-            return Ok(());
-        }
-        let understands = match self.understands {
+    async fn check(
+        &mut self,
+        control: &Control,
+        requirement: Option<&VersionRequirement>,
+    ) -> Result<(), Status> {
+        let Some(requirement) = requirement else { return Ok(()) };
+        let manager = match self.manager_version {
             Some(known) => known,
             None => {
                 let request = pb::GetClusterRequest { stale: true, ..Default::default() };
                 let response = control.clone().get_cluster(request).await?;
-                *self.understands.insert(releases::understands(response.metadata()))
+                *self.manager_version.insert(version::of_manager(response.metadata()))
             }
         };
-        newer.check(understands).map_err(Status::from)
+        version::check(requirement, manager).map_err(Status::from)
     }
 
     /// The attempts of `send` must return an `A`.
     async fn call<Q: Clone + Sync, A: 'static>(
         &mut self,
         kind: CallKind,
-        newer: Newer,
+        requirement: Option<VersionRequirement>,
         request: Q,
         send: fn(Control, Q) -> Attempt,
     ) -> Result<A, Error> {
         let send = |control| send(control, request.clone());
-        let retries: BoxFuture<_> = Box::pin(self.send_with_retries(kind, newer, &send));
+        let retries: BoxFuture<_> = Box::pin(self.send_with_retries(kind, requirement, &send));
         Ok(*retries.await?.downcast().expect("the call has this response type"))
     }
 
     async fn send_with_retries(
         &mut self,
         kind: CallKind,
-        newer: Newer,
+        requirement: Option<VersionRequirement>,
         send: &(dyn Fn(Control) -> Attempt + Sync),
     ) -> Result<AnyMessage, Error> {
         let mut last: Option<Error> = None;
@@ -205,7 +207,7 @@ impl Client {
                 Err(error) => return Err(last.unwrap_or(error)),
             };
             let sent = async {
-                self.check(&control, &newer).await?;
+                self.check(&control, requirement.as_ref()).await?;
                 send(control).await
             };
             let sent = tokio::time::timeout(limit, sent).await;
@@ -311,7 +313,7 @@ impl Client {
                 Ok(output.map(|output| Box::new((input, output)) as AnyMessage))
             })
         }
-        let begun = Box::pin(self.call(CallKind::Write, Newer::default(), start, begin)).await;
+        let begun = Box::pin(self.call(CallKind::Write, None, start, begin)).await;
         self.or_refusal(begun).await
     }
 

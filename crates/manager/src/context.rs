@@ -7,7 +7,7 @@ use cluster_daemon::Background;
 use cluster_daemon::metrics::Registry;
 use cluster_identity::{TlsIdentity, now_unix};
 use cluster_model::volume::change::DataChange;
-use cluster_model::{Command, NodeId, Reply};
+use cluster_model::{Command, Envelope, NodeId, Reply};
 use cluster_pb::peer::v1::ManagerWellbeing;
 use cluster_raft::{RaftNode, View};
 use cluster_wire::{Code, Failure};
@@ -43,12 +43,14 @@ pub struct Context {
 impl Context {
     /// Proposes a command and waits until this manager has applied it. Returns its index and its reply.
     pub async fn propose(&self, command: Command) -> Result<(u64, Reply), Failure> {
-        let adds_something = !self.user.is_empty() || command.at_ms().is_none();
-        let propose = |command| store::propose(&self.raft, command);
-        if !adds_something || self.raft.view().state.events().is_none() {
-            return propose(command).await;
-        }
-        carried_or_bare(&self.user, self.clock.now_ms(), command, propose).await
+        // Without a user, a command that has its own time passes that on to its events.
+        let at_ms =
+            (!self.user.is_empty() || command.at_ms().is_none()).then(|| self.clock.now_ms());
+        store::propose(
+            &self.raft,
+            Envelope { user: self.user.to_string(), at_ms, ..command.into() },
+        )
+        .await
     }
 
     /// Proposes a change for the data of volumes, or its substitute if a manager is too old for it.
@@ -81,41 +83,5 @@ impl Context {
         own.panic = cluster_daemon::panics::recent().map(|it| it.to_string()).unwrap_or_default();
         own.overdue_certificate_not_after = self.identity.leaf().expiry_if_overdue(now_unix());
         own
-    }
-}
-
-/// A manager that was away when events began, or was downgraded since, does not understand `By`. That must not stop
-/// the commands that it does understand, so those go without their user.
-async fn carried_or_bare<T, F: Future<Output = Result<T, Failure>>>(
-    user: &str,
-    at_ms: u64,
-    command: Command,
-    propose: impl Fn(Command) -> F,
-) -> Result<T, Failure> {
-    let carried = Command::By { user: user.to_owned(), at_ms, command: Box::new(command.clone()) };
-    match propose(carried).await {
-        Err(failure) if failure.code == Code::NotUnderstood => propose(command).await,
-        done => done,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_command_goes_without_its_user_only_where_that_is_not_understood() {
-        let bare = Command::RemoveManager { id: NodeId(1) };
-        let refusing = async |code: Code| {
-            let propose = |command| {
-                std::future::ready(match command {
-                    Command::By { .. } => Err(Failure::new(code, "refused")),
-                    other => Ok(other),
-                })
-            };
-            carried_or_bare("anna", 5, bare.clone(), propose).await.ok()
-        };
-        assert_eq!(refusing(Code::NotUnderstood).await, Some(bare.clone()));
-        assert_eq!(refusing(Code::UnknownOutcome).await, None);
     }
 }

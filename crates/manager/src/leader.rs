@@ -17,6 +17,7 @@ mod repository_keys;
 mod scaling;
 pub mod state_backup;
 mod transfers;
+mod version;
 mod withdrawn;
 
 use std::time::{Duration, Instant};
@@ -118,6 +119,10 @@ fn begin(
         role.spawn_restarting("managers", backoff(), {
             let context = context.clone();
             move || replace::run(context.clone())
+        });
+        role.spawn_restarting("version", backoff(), {
+            let context = context.clone();
+            move || version::run(context.clone())
         });
         role.spawn_restarting("networks", backoff(), {
             let context = context.clone();

@@ -2,12 +2,15 @@
 
 use cluster_daemon::chain;
 use cluster_model::mutants::{Mutant, is};
-use cluster_model::{Command, Reply};
+use cluster_model::{Envelope, Reply};
 use cluster_raft::{ProposeError, RaftNode, View};
 use cluster_wire::{Code, Failure};
 
 /// Proposes a command and waits until this manager has applied it. Returns its index and its reply.
-pub async fn propose(raft: &RaftNode, command: Command) -> Result<(u64, Reply), Failure> {
+pub async fn propose(
+    raft: &RaftNode,
+    command: impl Into<Envelope>,
+) -> Result<(u64, Reply), Failure> {
     let applied = raft.propose(command).await.map_err(failure_of)?;
     Ok((applied.index, applied.reply))
 }

@@ -11,7 +11,7 @@ pub mod sums;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster_model::understanding::KNOWS_MONITORING;
+use cluster_model::ClusterVersion;
 use cluster_model::{Node, NodeId, NodeState, State};
 use cluster_pb::dispatcher::v1::Usage;
 use cluster_pb::peer::v1::{CollectUsageRequest, CollectUsageResponse};
@@ -41,7 +41,7 @@ pub fn reports(node: &Node) -> bool {
 }
 
 fn is_older(node: &Node) -> bool {
-    node.description.understands() < KNOWS_MONITORING
+    !node.supports(ClusterVersion::V0_3)
 }
 
 /// Asks all managers at once, this one too.

@@ -31,7 +31,9 @@ use std::sync::Arc;
 use crate::mutants::{Mutant, clock_skew, is};
 
 use crate::cluster::Cluster;
-use crate::command::{Command, Refusal, Reply, StatusReport};
+use crate::command::{
+    Command, Envelope, Refusal, Reply, ServiceChange, ServiceWrite, StatusReport,
+};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::secrets::StoredFile;
 use crate::service::Service;
@@ -59,9 +61,27 @@ struct Step<'a> {
 }
 
 /// Applies one entry of the log.
+pub fn apply_entry(state: &mut State, index: u64, entry: &Envelope) -> ApplyOutcome {
+    let outcome = apply_as(state, index, &entry.body, &entry.user, entry.at_ms);
+    if outcome.reply.is_ok() && entry.version > state.version() {
+        state.tables.version = entry.version;
+    }
+    outcome
+}
+
+/// Applies a command without an envelope, for example to the draft of a plan.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> ApplyOutcome {
-    let user = if let Command::By { user, .. } = command { user } else { "" };
-    let at_ms = command.at_ms().unwrap_or_else(|| state.last_event_ms());
+    apply_as(state, index, command, "", None)
+}
+
+fn apply_as(
+    state: &mut State,
+    index: u64,
+    command: &Command,
+    user: &str,
+    at_ms: Option<u64>,
+) -> ApplyOutcome {
+    let at_ms = at_ms.or(command.at_ms()).unwrap_or_else(|| state.last_event_ms());
     ApplyOutcome { reply: Step { state, index, user, at_ms }.recorded(command) }
 }
 
@@ -76,10 +96,8 @@ impl Step<'_> {
     fn command(&mut self, command: &Command) -> Result<Reply, Refusal> {
         match command {
             Command::Bootstrap(cluster) => self.bootstrap(cluster),
-            Command::CreateService { id, spec, at_ms } => self.create_service(*id, spec, *at_ms),
-            Command::UpdateService { id, version, spec, at_ms, give_up } => {
-                self.update_service(*id, *version, spec, *at_ms, give_up)
-            }
+            Command::RaiseVersion => Ok(Reply::Done),
+            Command::WriteService(write) => self.apply_service_write(write),
             Command::RemoveService { id, version, .. } => self.remove_with_pauses(*id, *version),
             Command::RollBackService { id, version, to, at_ms } => {
                 self.roll_back_service(*id, *version, *to, *at_ms)
@@ -134,9 +152,6 @@ impl Step<'_> {
             Command::CreateVolume { name, spec, from, at_ms } => {
                 self.create_volume(name, spec, from.as_ref(), *at_ms)
             }
-            Command::WriteService { volumes, contents, service, at_ms } => {
-                self.write_with_needs(volumes, contents, service, *at_ms)
-            }
             Command::RemoveVersion { kind, name, version, force } => {
                 self.remove_version(*kind, name, *version, *force)
             }
@@ -153,16 +168,7 @@ impl Step<'_> {
                 self.set_login(scope, credentials.as_ref(), *at_ms)
             }
             Command::ChangeUsers(change) => self.change_users(change),
-            Command::QueueChange { change, volumes, after, at_ms } => {
-                self.queue_change(change, volumes, after, *at_ms)
-            }
             Command::WithdrawChanges { changes } => Ok(self.withdraw_changes(changes)),
-            Command::WriteRoutedService { volumes, contents, service, after, routing, at_ms } => {
-                match after.is_empty() {
-                    true => self.write_routed(volumes, contents, service, routing, *at_ms),
-                    false => self.queue_routed(volumes, service, after, routing, *at_ms),
-                }
-            }
             Command::ChangeIngress(change) => self.change_ingress(change),
             Command::ChangeCertificates(change) => self.change_certificates(change),
             Command::ChangeData { change, at_ms } => self.change_data(change, *at_ms),
@@ -171,7 +177,28 @@ impl Step<'_> {
                 self.record_seen(events);
                 Ok(Reply::Done)
             }
-            Command::By { command, .. } => self.recorded(command),
+        }
+    }
+
+    fn apply_service_write(&mut self, write: &ServiceWrite) -> Result<Reply, Refusal> {
+        let ServiceWrite { change, volumes, contents, routing, after, at_ms } = write;
+        // Without other objects there is nothing to undo after a refusal, which saves a copy of the state.
+        let is_alone = volumes.is_empty() && contents.is_empty();
+        match (after, routing, change) {
+            (Some(after), Some(routing), _) => {
+                self.queue_routed(volumes, change, after, routing, *at_ms)
+            }
+            (Some(after), None, _) => self.queue_change(change, volumes, after, *at_ms),
+            (None, Some(routing), _) => {
+                self.write_routed(volumes, contents, change, routing, *at_ms)
+            }
+            (None, None, ServiceChange::Create { id, spec }) if is_alone => {
+                self.create_service(*id, spec, *at_ms)
+            }
+            (None, None, ServiceChange::Update { id, version, spec, give_up }) if is_alone => {
+                self.update_service(*id, *version, spec, *at_ms, give_up)
+            }
+            (None, None, _) => self.write_with_needs(volumes, contents, change, *at_ms),
         }
     }
 
@@ -281,7 +308,9 @@ impl Step<'_> {
                 let mut task = task.clone();
                 task.status.ready = report.ready && state == Observed::Running;
                 task.status.readiness = report.readiness;
-                task.status.details.edit(|details| details.message = report.message.clone());
+                task.status.details.edit(|details| {
+                    details.set_message(report.message.clone(), report.conditions.clone())
+                });
                 self.record_report(&task, report.at_ms);
                 self.write_task(task);
                 taken += 1;
@@ -307,6 +336,7 @@ impl Step<'_> {
                     message: report.message.clone(),
                     error: report.error.clone(),
                     exit_code: report.exit_code,
+                    conditions: report.conditions.clone(),
                 }),
             };
             self.record_report(&task, report.at_ms);

@@ -73,7 +73,7 @@ fn trust_version(tables: &crate::state::Tables) -> u64 {
 
 /// Changes with every login that is added, changed or removed.
 fn logins_version(tables: &crate::state::Tables) -> (usize, u64) {
-    let logins = tables.newer.iter().flat_map(|newer| newer.logins.values());
+    let logins = tables.logins.values();
     logins.fold((0, 0), |(count, last), login| (count + 1, last.max(login.version)))
 }
 

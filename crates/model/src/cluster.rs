@@ -11,6 +11,7 @@ use crate::spec::Strategy;
 use crate::validate::Invalid;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Cluster {
     pub id: ClusterId,
     pub name: String,
@@ -34,6 +35,7 @@ pub struct Cluster {
 
 /// What managers do by themselves for their own group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Upkeep {
     /// A voter that is unreachable for so long is replaced by a spare, milliseconds; 0: never.
     pub replace_dead_after_ms: u64,
@@ -83,6 +85,7 @@ impl Upkeep {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Manager {
     pub name: String,
     /// `ip:port` at which clients, workers and other managers reach it.

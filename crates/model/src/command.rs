@@ -4,10 +4,11 @@
 //! spends a few bytes a task. Times are cluster time in milliseconds since 1970, chosen by the
 //! proposer; ids are minted by the proposer.
 
-mod carried;
+mod envelope;
 mod plan;
 mod reply;
-mod sets;
+mod service;
+mod version;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,44 +18,35 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{Cluster, Manager, Secret, Upkeep};
 use crate::event::Event;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
+use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
-use crate::ingress::{IngressChange, Routing};
 use crate::monitoring::MonitoringChange;
 use crate::network::{NetworkSpec, Range};
 use crate::node::{NodeDescription, NodeSpec};
-use crate::queue::Dependency;
 use crate::registry::Credentials;
 use crate::secrets::{Content, FileKind};
 use crate::security::Secure;
-use crate::spec::{ServiceSpec, Strategy};
-use crate::task::Observed;
+use crate::spec::Strategy;
+use crate::task::{Conditions, Observed};
 use crate::user::UserChange;
 use crate::volume::change::DataChange;
 use crate::volume::moving::{Copied, Source};
 use crate::volume::{PartCopy, PartName, VolumeSpec};
 
+pub use envelope::Envelope;
 pub use plan::{Change, NewTask, WRITTEN_BY_THIS_PLAN};
 pub use reply::{Refusal, Reply};
-pub use sets::{COMMANDS, OF_0_4, OLDEST_COMMANDS};
+pub use service::{NewContent, NewVolume, ServiceChange, ServiceWrite};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Command {
     /// First entry of a cluster's life; refused when a cluster exists.
     Bootstrap(Box<Cluster>),
-    CreateService {
-        id: ServiceId,
-        spec: Arc<ServiceSpec>,
-        at_ms: u64,
-    },
-    /// `version` is the one the user read.
-    UpdateService {
-        id: ServiceId,
-        version: u64,
-        spec: Arc<ServiceSpec>,
-        at_ms: u64,
-        /// Tasks whose slots go first when the service shrinks by this update.
-        give_up: Vec<TaskId>,
-    },
+    /// Does nothing else than raise the cluster's version to that of its envelope. The leader proposes it once every manager
+    /// has reported that version.
+    RaiseVersion,
+    WriteService(Box<ServiceWrite>),
     RemoveService {
         id: ServiceId,
         at_ms: u64,
@@ -184,23 +176,13 @@ pub enum Command {
     },
     CreateVolume {
         name: String,
-        #[serde(with = "crate::named")]
         spec: VolumeSpec,
         /// Brought in as its first part.
         from: Option<(Source, u64)>,
         at_ms: u64,
     },
-    /// A service, those of these volumes that are not there yet, and new versions of its secrets and configs: all
-    /// of it or nothing.
-    WriteService {
-        volumes: Vec<NewVolume>,
-        contents: Vec<NewContent>,
-        service: ServiceChange,
-        at_ms: u64,
-    },
     UpdateVolume {
         name: String,
-        #[serde(with = "crate::named")]
         spec: VolumeSpec,
     },
     /// With all data. Refused while a service uses it.
@@ -238,54 +220,26 @@ pub enum Command {
     },
     /// Who administers the cluster with a certificate of their own.
     ChangeUsers(UserChange),
-    /// As [`Command::WriteService`], but made later, by the planner: see `queue`. Sent twice, the second takes the place of
-    /// the first.
-    QueueChange {
-        change: ServiceChange,
-        volumes: Vec<NewVolume>,
-        after: Vec<Dependency>,
-        at_ms: u64,
-    },
     /// Takes changes out of the queue, each by its service's name and its version. Those that are gone count as refused.
     WithdrawChanges {
         changes: Vec<(String, u64)>,
     },
-    /// As [`Command::WriteService`], or with dependencies as [`Command::QueueChange`], and sets the service's routes.
-    WriteRoutedService {
-        volumes: Vec<NewVolume>,
-        contents: Vec<NewContent>,
-        service: ServiceChange,
-        after: Vec<Dependency>,
-        #[serde(with = "crate::named")]
-        routing: Routing,
-        at_ms: u64,
-    },
-    ChangeIngress(#[serde(with = "crate::named")] IngressChange),
-    ChangeCertificates(#[serde(with = "crate::named")] CertificateChange),
+    ChangeIngress(IngressChange),
+    ChangeCertificates(CertificateChange),
     /// Second copies, snapshots, backups and restores of volumes.
     ChangeData {
-        #[serde(with = "crate::named")]
         change: DataChange,
         at_ms: u64,
     },
     /// Alerts, the token for metrics, log targets.
     ChangeMonitoring {
-        #[serde(with = "crate::named")]
         change: MonitoringChange,
         at_ms: u64,
     },
     /// What managers saw and no command tells: who leads, what waits, who opened a shell.
     RecordEvents {
-        #[serde(with = "crate::named")]
         events: Vec<Event>,
         at_ms: u64,
-    },
-    /// Another command, with the user (empty: none) and the time for its events.
-    By {
-        user: String,
-        at_ms: u64,
-        #[serde(deserialize_with = "carried::deserialize")]
-        command: Box<Command>,
     },
     /// Replaces the labels of a secret or config.
     LabelFile {
@@ -299,64 +253,6 @@ pub enum Command {
         version: u64,
         lease_ms: u64,
     },
-}
-
-/// A volume that a service needs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewVolume {
-    pub name: String,
-    #[serde(with = "crate::named")]
-    pub spec: VolumeSpec,
-}
-
-/// The next version of a secret or config.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewContent {
-    pub kind: FileKind,
-    pub name: String,
-    pub content: Content,
-}
-
-/// As the commands of these names, and [`ServiceChange::Replace`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ServiceChange {
-    Create {
-        id: ServiceId,
-        spec: Arc<ServiceSpec>,
-    },
-    Update {
-        id: ServiceId,
-        version: u64,
-        spec: Arc<ServiceSpec>,
-        give_up: Vec<TaskId>,
-    },
-    /// Removes the service `old`, of which a user read `version`, and creates another one, which may have its name.
-    Replace {
-        old: ServiceId,
-        version: u64,
-        id: ServiceId,
-        spec: Arc<ServiceSpec>,
-    },
-}
-
-impl ServiceChange {
-    /// Of the service as it is afterwards.
-    pub fn id(&self) -> ServiceId {
-        let (Self::Create { id, .. } | Self::Update { id, .. } | Self::Replace { id, .. }) = self;
-        *id
-    }
-
-    pub fn spec(&self) -> &Arc<ServiceSpec> {
-        let (Self::Create { spec, .. } | Self::Update { spec, .. } | Self::Replace { spec, .. }) =
-            self;
-        spec
-    }
-
-    pub fn spec_mut(&mut self) -> &mut Arc<ServiceSpec> {
-        let (Self::Create { spec, .. } | Self::Update { spec, .. } | Self::Replace { spec, .. }) =
-            self;
-        spec
-    }
 }
 
 /// What users say to a rollout.
@@ -382,6 +278,8 @@ pub struct StatusReport {
     pub ready: bool,
     /// Counts changes of `ready` and of the message within a state, over starts of the worker too.
     pub readiness: u64,
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "crate::legacy::added")]
+    pub conditions: Conditions,
 }
 
 impl StatusReport {
@@ -397,6 +295,7 @@ impl StatusReport {
             oom: false,
             ready: state == Observed::Running,
             readiness: 0,
+            conditions: Conditions::NONE,
         }
     }
 }

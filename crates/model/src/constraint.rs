@@ -20,6 +20,7 @@ pub use parse::{CHARACTERS_MAX, ParseConstraintError, VALUES_MAX};
 
 /// One condition a node must meet. All of a task's constraints must hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Constraint {
     pub key: Key,
     pub rule: Rule,

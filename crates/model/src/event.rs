@@ -16,6 +16,7 @@ use crate::node::Availability;
 use crate::service::{JobOutcome, RolloutKind, RolloutState, Service};
 use crate::task::Moved;
 
+pub(crate) use history::StoredHistory;
 pub use history::{BYTES_MAX, EVENTS_MAX, History, KEPT_MS, Topic};
 
 /// The place of an event: the log index of its command, and its number within that.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::ClusterVersion;
 use crate::mutants::{Mutant, is};
 
 use crate::id::{NodeId, ServiceId};
@@ -14,7 +15,6 @@ use crate::node::{Availability, Generic, Node, NodeState};
 use crate::spec::{Port, Resources, TaskSpec};
 use crate::state::State;
 use crate::task::{Desired, Observed, Task};
-use crate::understanding::{KNOWS_COPIES, KNOWS_VOLUMES, encrypts, has_router, is_understood};
 use crate::volume::Volume;
 
 /// Named generic resources a task gets, by kind.
@@ -184,14 +184,11 @@ fn fixed_in_apply(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obst
 /// The node's worker does not understand the spec, or its tasks cannot be in the networks.
 #[inline]
 pub fn beyond(state: &State, node: &Node, spec: &TaskSpec) -> Option<Obstacle> {
-    let knows_volumes = || node.description.understands() >= KNOWS_VOLUMES;
-    if !is_understood(node, spec) || state.uses_volume_objects(spec) && !knows_volumes() {
+    let knows_volumes = || node.supports(ClusterVersion::V0_2);
+    if !node.supports_spec(spec) || state.uses_volume_objects(spec) && !knows_volumes() {
         return Some(Obstacle::Older);
     }
-    if spec.uses_volumes()
-        && state.uses_btrfs(spec)
-        && node.description.understands() < KNOWS_COPIES
-    {
+    if spec.uses_volumes() && state.uses_btrfs(spec) && !node.supports(ClusterVersion::V0_3) {
         return Some(Obstacle::Older);
     }
     let options = &spec.container.options;
@@ -199,11 +196,12 @@ pub fn beyond(state: &State, node: &Node, spec: &TaskSpec) -> Option<Obstacle> {
         if let Some(owner) = options.network_owner() {
             return (!runs_there(state, node.id, owner)).then_some(Obstacle::NoNetworkOwner);
         }
-        if !options.shares_no_network() && !has_router(node) {
+        if !options.shares_no_network() && !node.has_router() {
             return Some(Obstacle::NoRouter);
         }
     }
-    (state.is_encrypted(spec) && !encrypts(node)).then_some(Obstacle::NoEncryption)
+    (state.is_encrypted(spec) && node.description.worker.encryption.is_none())
+        .then_some(Obstacle::NoEncryption)
 }
 
 fn runs_there(state: &State, node: NodeId, service: &str) -> bool {
@@ -232,7 +230,7 @@ pub fn without_place(state: &State, node: NodeId, seeker: Seeker<'_>) -> Option<
 pub fn without_btrfs(state: &State, node: &Node, seeker: Seeker<'_>) -> Option<Obstacle> {
     let is_needed = |volume: &Volume| volume.spec.protection.needs_btrfs();
     let is_lacking = seeker.spec.uses_volumes()
-        && node.description.lacks_btrfs()
+        && node.description.worker.lacks_btrfs
         && state.volumes_without_part(node.id, seeker).any(is_needed);
     is_lacking.then_some(Obstacle::NoBtrfs)
 }

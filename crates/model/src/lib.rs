@@ -6,7 +6,7 @@
 //!
 //! What never lives here: clocks, randomness, I/O, async, logging, protobuf. Times and ids come in
 //! with the command. Every manager version in a rolling upgrade must agree on this crate bit for
-//! bit, so stored types only grow at their end and under golden tests.
+//! bit. [`format`](mod@format) explains how stored types may grow.
 
 pub mod alerts;
 pub mod apply;
@@ -17,12 +17,13 @@ pub mod constraint;
 pub mod endpoint;
 pub mod event;
 pub mod fit;
+pub mod format;
 pub mod id;
 pub mod ingress;
+pub mod legacy;
 pub mod log_target;
 pub mod monitoring;
 pub mod mutants;
-mod named;
 pub mod network;
 pub mod node;
 pub mod queue;
@@ -38,15 +39,15 @@ pub mod state;
 pub mod task;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-pub mod understanding;
 pub mod user;
 pub mod validate;
+pub mod version;
 pub mod volume;
 
-pub use apply::{ApplyOutcome, apply};
+pub use apply::{ApplyOutcome, apply, apply_entry};
 pub use changes::Changes;
 pub use cluster::{Cluster, Manager, Upkeep};
-pub use command::{Change, Command, NewTask, Refusal, Reply, StatusReport, Steer};
+pub use command::{Change, Command, Envelope, NewTask, Refusal, Reply, StatusReport, Steer};
 pub use id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 pub use node::{Availability, DrainPolicy, Node, NodeDescription, NodeSpec, NodeState};
 pub use security::{CaPhase, Secure};
@@ -55,3 +56,9 @@ pub use sparse::Sparse;
 pub use spec::{ServiceSpec, TaskSpec};
 pub use state::State;
 pub use task::{Desired, Details, Extras, Observed, Reason, Task, TaskStatus};
+pub use version::ClusterVersion;
+
+/// For `skip_serializing_if`: a field with its default value is not stored.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -55,6 +55,7 @@ pub enum Holder {
 
 /// Written by users.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NetworkSpec {
     pub name: String,
     pub labels: BTreeMap<String, String>,
@@ -70,6 +71,7 @@ pub struct NetworkSpec {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Network {
     pub id: NetworkId,
     pub created_at_ms: u64,
@@ -81,16 +83,17 @@ pub struct Network {
     cut: u64,
     /// Blocks of nodes that were removed.
     returned: Vec<Range>,
-    #[serde(deserialize_with = "crate::state::table")]
+    #[serde(with = "crate::format::rows")]
     blocks: OrdMap<(Holder, u32), Block>,
-    #[serde(deserialize_with = "crate::state::table")]
+    #[serde(with = "crate::format::rows")]
     services: OrdMap<ServiceId, u32>,
-    #[serde(deserialize_with = "crate::state::table")]
+    #[serde(with = "crate::format::rows")]
     tasks: OrdMap<TaskId, u32>,
 }
 
 /// All networks of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Networks {
     /// What ranges are cut from.
     pool: Range,
@@ -98,7 +101,7 @@ pub(crate) struct Networks {
     cut: u64,
     /// Ranges of networks that were removed.
     returned: Vec<Range>,
-    #[serde(deserialize_with = "crate::state::table")]
+    #[serde(with = "crate::format::rows")]
     table: OrdMap<NetworkId, Network>,
 }
 

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
-use crate::spec::Resources;
+use crate::scraping::WORKER_PORT;
+use crate::spec::{Resources, TaskSpec};
+use crate::version::ClusterVersion;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Node {
     pub id: NodeId,
     /// Log index of the last change.
@@ -19,6 +22,7 @@ pub struct Node {
     /// Written by users.
     pub spec: NodeSpec,
     /// Written from the worker's hello.
+    #[serde(with = "crate::legacy::node")]
     pub description: NodeDescription,
     /// Written by the managers from the leases.
     pub state: NodeState,
@@ -36,6 +40,23 @@ pub struct Node {
 }
 
 impl Node {
+    /// Whether the node's worker has at least this version.
+    pub fn supports(&self, version: ClusterVersion) -> bool {
+        self.description.worker.version >= version
+    }
+
+    /// Whether the node's worker knows every field of the spec.
+    #[inline]
+    pub fn supports_spec(&self, spec: &TaskSpec) -> bool {
+        // This is evaluated for each candidate node, and nearly all of them run this release.
+        self.supports(ClusterVersion::CURRENT) || self.supports(spec.min_worker_version())
+    }
+
+    /// Whether the node's tasks can share networks with those of other nodes.
+    pub fn has_router(&self) -> bool {
+        self.description.worker.mtu.is_some()
+    }
+
     /// Whether new tasks may be placed here.
     pub fn accepts_tasks(&self) -> bool {
         self.state == NodeState::Ready && self.spec.availability == Availability::Active
@@ -43,6 +64,7 @@ impl Node {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeSpec {
     pub availability: Availability,
     pub labels: BTreeMap<String, String>,
@@ -52,6 +74,7 @@ pub struct NodeSpec {
 
 /// Bounds of a drain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DrainPolicy {
     /// At this moment of cluster time what is left goes at once; none: never.
     pub deadline_at_ms: Option<u64>,
@@ -81,6 +104,7 @@ pub enum NodeState {
 
 /// What a worker says of its machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeDescription {
     /// Address at which other workers reach this one.
     pub address: String,
@@ -99,6 +123,44 @@ pub struct NodeDescription {
     pub healthy: bool,
     /// Generic resources by kind.
     pub generic: BTreeMap<String, Generic>,
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "crate::legacy::added")]
+    pub worker: WorkerCapabilities,
+}
+
+/// The version of a worker, and the features that its host offers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct WorkerCapabilities {
+    pub version: ClusterVersion,
+    /// The largest packet that the host sends to other nodes, or `None` if the worker has no router for its tasks.
+    pub mtu: Option<u32>,
+    /// The disk space for volumes with a size, if the worker reports it.
+    pub volume_capacity_bytes: Option<u64>,
+    /// The configured port for metrics. `None` means the default port, and 0 disables it.
+    pub metrics_port: Option<u16>,
+    /// `None` if the worker cannot join encrypted networks.
+    pub encryption: Option<Encryption>,
+    /// The worker cannot create or mount btrfs. Workers before 0.4.0 do not report this. `apply` must not depend on it,
+    /// because managers of 0.3.0 ignore it.
+    pub lacks_btrfs: bool,
+}
+
+impl WorkerCapabilities {
+    /// Returns the port on which the worker serves metrics once the cluster has a token for them.
+    pub fn effective_metrics_port(&self) -> Option<u16> {
+        let port = self.metrics_port.unwrap_or(WORKER_PORT);
+        (port != 0 && self.version >= ClusterVersion::V0_3).then_some(port)
+    }
+}
+
+/// The WireGuard tunnel that encrypts the traffic of a node's tasks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Encryption {
+    /// The tunnel's public key, as 64 hexadecimal digits.
+    pub public_key: String,
+    /// The kernel encrypts. A userspace implementation needs several times the CPU.
+    pub by_kernel: bool,
 }
 
 impl NodeDescription {

@@ -17,6 +17,7 @@ pub const DEPENDENCIES_MAX: usize = 256;
 
 /// At most one for each name of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct QueuedChange {
     /// Log index at which it was queued.
     pub version: u64,
@@ -43,6 +44,7 @@ impl QueuedChange {
 
 /// What another service has to reach first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Dependency {
     /// Its name: it may be queued itself, or replaced by a service with another id.
     pub service: String,

@@ -12,6 +12,7 @@ const SECRET_MAX: usize = 64 * 1024;
 
 /// One login.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Login {
     /// Log index of its last change.
     pub version: u64,

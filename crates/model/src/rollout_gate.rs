@@ -10,9 +10,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ClusterVersion;
 use crate::spec::{FailureAction, Protocol, UpdatePolicy};
-use crate::task::condition::OpenPorts;
-use crate::understanding::KNOWS_ROLLOUT_GATES;
+use crate::task::OpenPorts;
 use crate::{Observed, RolloutKind, Service, State, Task};
 
 /// The default of [`RolloutGate::idle_timeout_ms`].
@@ -109,7 +109,7 @@ impl RolloutGate {
 /// A lost task has no conditions, and is assumed to have worked, so that the loss of a node does not lift the gate.
 pub fn is_comparable(state: &State, task: &Task) -> bool {
     let node = task.node.and_then(|node| state.node(node));
-    let keeps_them = node.is_some_and(|it| it.description.understands() >= KNOWS_ROLLOUT_GATES);
+    let keeps_them = node.is_some_and(|it| it.supports(ClusterVersion::V0_4));
     let observed = task.status.state;
     matches!(observed, Observed::Running | Observed::Lost)
         || (observed == Observed::Shutdown && keeps_them)

@@ -9,7 +9,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use crate::is_default;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// All versions of all files together: each manager has them in memory.
 pub const TOTAL_BYTES_MAX: usize = 64 << 20;
@@ -44,8 +48,29 @@ impl FileKind {
 }
 
 /// The bytes of one version. Never printed, whatever kind it is.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Content(Arc<[u8]>);
+
+/// In JSON the bytes are Base64, because a list of numbers would take up to four times their size.
+impl Serialize for Content {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            BASE64.encode(&self.0).serialize(serializer)
+        } else {
+            self.0.serialize(serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Content {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if !deserializer.is_human_readable() {
+            return Deserialize::deserialize(deserializer).map(Self);
+        }
+        let bytes = BASE64.decode(String::deserialize(deserializer)?);
+        bytes.map(Self::new).map_err(|_| D::Error::custom("the content of a file is not Base64"))
+    }
+}
 
 impl Content {
     pub fn new(bytes: Vec<u8>) -> Self {
@@ -66,6 +91,7 @@ impl fmt::Debug for Content {
 
 /// A secret or config with its versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct StoredFile {
     /// Log index of its creation: another file that gets the name later is not this one.
     pub id: u64,
@@ -111,10 +137,6 @@ pub struct FileUse {
     /// the copy lies in there; in a volume it stays, and a later version takes its place only if nobody changed it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub writable: bool,
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 impl FileUse {

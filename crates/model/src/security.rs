@@ -22,6 +22,7 @@ pub const CERT_VALIDITY_MAX_S: u64 = 10 * 365 * 24 * 3600;
 pub const REVOKED_MAX: usize = 4096;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Security {
     /// Log index of the last change of what nodes must know: CAs, validity, removed nodes.
     pub trust_version: u64,
@@ -54,6 +55,7 @@ impl Default for Security {
 
 /// A change of the CA under way. The new CA is the cluster's already.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CaRotation {
     pub started_at_ms: u64,
     pub phase: CaPhase,
@@ -109,6 +111,7 @@ pub enum Secure {
 
 /// A CA that takes the place of the present one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NewCa {
     /// PEM of the CA that is replaced: refused when it is another by now.
     pub replaces: String,
@@ -118,48 +121,4 @@ pub struct NewCa {
     pub worker_token: Secret,
     pub manager_token: Secret,
     pub at_ms: u64,
-}
-
-/// Reads the last field of something stored, which older releases did not write.
-pub(crate) mod tail {
-    use std::cell::Cell;
-    use std::fmt;
-    use std::marker::PhantomData;
-
-    use serde::de::{Deserialize, Deserializer, Visitor};
-
-    /// Nothing there at all is none; something there that does not read is an error.
-    pub(crate) fn deserialize<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
-    where
-        D: Deserializer<'de>,
-        T: Deserialize<'de>,
-    {
-        let begun = Cell::new(false);
-        match deserializer.deserialize_option(Present { begun: &begun, of: PhantomData }) {
-            Err(_) if !begun.get() => Ok(None),
-            read => read,
-        }
-    }
-
-    struct Present<'a, T> {
-        begun: &'a Cell<bool>,
-        of: PhantomData<T>,
-    }
-
-    impl<'de, T: Deserialize<'de>> Visitor<'de> for Present<'_, T> {
-        type Value = Option<T>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("an optional value, or the end")
-        }
-
-        fn visit_none<E>(self) -> Result<Self::Value, E> {
-            Ok(None)
-        }
-
-        fn visit_some<D: Deserializer<'de>>(self, d: D) -> Result<Self::Value, D::Error> {
-            self.begun.set(true);
-            T::deserialize(d).map(Some)
-        }
-    }
 }

@@ -17,6 +17,7 @@ pub const REVISIONS_KEPT: usize = 10;
 pub const EVENTS_KEPT: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Service {
     pub id: ServiceId,
     /// Log index of the last change by a user.
@@ -34,7 +35,7 @@ pub struct Service {
     /// The last move between revisions; none before the first.
     pub rollout: Option<Rollout>,
     /// Written by `apply`: the ports in force.
-    #[serde(with = "crate::spec::ports")]
+    #[serde(with = "crate::legacy::ports")]
     pub ports: Vec<PortSpec>,
     /// Removed by a user; the object stays until its last task is gone, so that what still runs
     /// can be accounted for.
@@ -51,13 +52,14 @@ pub struct Service {
     /// The policy for silent nodes before the last change of it, and the log index of that change:
     /// a worker that was silent by then knows only the old one.
     pub disconnect_before: Option<(Disconnect, u64)>,
-    /// None: it has no routes. Stored apart, see `state::ingress`.
-    #[serde(skip)]
+    /// `None` if the service has no routes.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::legacy::added")]
     pub routed: Option<Arc<Routed>>,
 }
 
 /// A numbered version of a service's task spec; shared by all tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Revision {
     pub task: Arc<TaskSpec>,
     pub created_at_ms: u64,
@@ -215,6 +217,7 @@ pub struct Event {
 
 /// One run of a job. An update of its task spec begins another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct JobRun {
     pub started_at_ms: u64,
     /// 0 while it runs.
@@ -235,6 +238,7 @@ pub enum JobOutcome {
 
 /// The move from one revision to another. Advanced by the planner, steered by users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Rollout {
     /// Log index of its last change.
     pub version: u64,

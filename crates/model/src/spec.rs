@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::version::ClusterVersion;
+
 pub mod health;
 pub mod job;
 pub mod options;
 pub mod placement;
 pub mod ports;
 pub mod rollout;
-mod stored;
 
 pub use health::{Check, Health, Probe};
 pub use job::{JobPolicy, Overlap, Schedule};
@@ -44,13 +45,14 @@ pub const PRIORITY_DEFAULT: u8 = 50;
 
 /// What a user asks a service to be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
     pub name: String,
     pub labels: BTreeMap<String, String>,
     pub mode: Mode,
     pub task: TaskSpec,
     /// Open on every worker, balanced over the service's tasks.
-    #[serde(with = "ports")]
+    #[serde(with = "crate::legacy::ports")]
     pub ports: Vec<PortSpec>,
     /// How tasks move to a new revision.
     pub update: UpdatePolicy,
@@ -116,11 +118,6 @@ impl ServiceSpec {
         self.labels.get(APPLICATION).map(String::as_str)
     }
 
-    /// Some port is more than a pair of numbers, which is all that 0.1.0 knows.
-    pub fn has_newer_ports(&self) -> bool {
-        !self.ports.iter().chain(&self.task.host_ports).all(|port| port.is_of_first_release())
-    }
-
     /// Slots the service wants filled, or completions for a job; 0 for global modes, which follow
     /// the nodes.
     pub fn replicas(&self) -> u32 {
@@ -147,7 +144,9 @@ pub enum Disconnect {
 
 /// What every task of a service runs. A change of this is a new revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TaskSpec {
+    #[serde(with = "crate::legacy::container")]
     pub container: ContainerSpec,
     pub limits: Resources,
     pub reservations: Resources,
@@ -158,15 +157,24 @@ pub struct TaskSpec {
     /// Reserved amounts of generic resources by kind.
     pub generic: BTreeMap<String, u64>,
     /// Ports bound on the task's own node only; `published` is never 0.
-    #[serde(with = "ports")]
+    #[serde(with = "crate::legacy::ports")]
     pub host_ports: Vec<PortSpec>,
     pub health: Health,
     /// Time that open connections get to end between leaving the balancers and the stop signal,
     /// milliseconds.
     pub drain_timeout_ms: u64,
+    /// The version that the newest field of this spec needs, if that is later than 0.3.0. Admission derives it from the
+    /// option `since` in the protobuf definitions, and it keeps the spec from older managers and workers.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::legacy::added")]
+    pub min_version: Option<ClusterVersion>,
 }
 
 impl TaskSpec {
+    /// Returns the oldest worker version that runs a task exactly as this spec demands. Older workers ignore unknown fields.
+    pub fn min_worker_version(&self) -> ClusterVersion {
+        crate::legacy::requirements::worker_version(self).max(self.min_version.unwrap_or_default())
+    }
+
     /// A task of one runs what a task of the other would: they differ at most in where it may run.
     pub fn runs_same_as(&self, other: &TaskSpec) -> bool {
         let Self {
@@ -180,6 +188,7 @@ impl TaskSpec {
             host_ports,
             health,
             drain_timeout_ms,
+            min_version: _,
         } = self;
         container == &other.container
             && limits == &other.limits
@@ -195,7 +204,7 @@ impl TaskSpec {
 
 /// The process and its surroundings. New fields belong into its options: see `stored`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "stored::Stored", into = "stored::Stored")]
+#[serde(deny_unknown_fields)]
 pub struct ContainerSpec {
     /// Image reference as the user wrote it.
     pub image: String,
@@ -217,10 +226,12 @@ pub struct ContainerSpec {
     pub stop_grace_period_ms: u64,
     /// Labels put on the container.
     pub labels: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "ContainerOptions::is_empty")]
     pub options: ContainerOptions,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Mount {
     pub kind: MountKind,
     /// Absolute path inside the container.
@@ -240,6 +251,7 @@ pub enum MountKind {
 
 /// Amounts of CPU and memory. 0 means none asked or unlimited, by context.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Resources {
     /// Billionths of one core.
     pub cpu_nanos: u64,
@@ -249,6 +261,7 @@ pub struct Resources {
 /// What happens when a task has ended by itself. A lost node is not the task's failure and is not
 /// governed by this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RestartPolicy {
     pub condition: RestartCondition,
     /// Fixed delay before each restart, milliseconds; none means the exponential back-off.

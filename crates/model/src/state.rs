@@ -7,10 +7,10 @@ mod auto_traits;
 mod data;
 mod ingress;
 mod monitoring;
-mod newer;
+mod networks;
 mod pages;
+mod plain_volumes;
 mod queue;
-mod read;
 mod references;
 mod roles;
 mod secrets;
@@ -26,29 +26,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
 use crate::fit::unusable;
+use crate::format::rows;
 use crate::id::{NodeId, ServiceId, TaskId};
+use crate::network::Networks;
 use crate::node::{Node, NodeState};
+use crate::queue::QueuedChange;
+use crate::registry::Login;
+use crate::secrets::{FileKind, StoredFile};
 use crate::security::Security;
 use crate::service::Service;
 use crate::spec::{Port, Resources};
 use crate::task::Task;
+use crate::version::ClusterVersion;
+use crate::volume::protection::DataSettings;
+use crate::volume::{PartCopy, PlainPart, Volume};
 
-use monitoring::MonitoringTables;
-use newer::NewerTables;
-pub use newer::{FIRST_FORMAT, FORMAT};
-pub(crate) use pages::Difference;
-use pages::Pages;
-pub(crate) use read::table;
+use ingress::IngressTables;
+pub(crate) use monitoring::MonitoringTables;
+pub(crate) use pages::{Difference, Pages};
 use references::References;
 use tasks::{InSlot, OfNode, OnNode};
+pub(crate) use users::UserTables;
 
 /// Everything the managers agree on.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Tables", into = "Tables")]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     pub(crate) tables: Tables,
-    /// None until all managers write events.
-    monitoring: Option<MonitoringTables>,
     // Derived from the tables, rebuilt when a snapshot is read.
     slots: Pages<InSlot>,
     node_tasks: Pages<OnNode>,
@@ -74,25 +77,51 @@ pub struct State {
     references: Arc<References>,
 }
 
-/// What is stored; the rest of the state follows from it.
+/// The stored part of the state. A new table is a new field here, whose name is its name in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct Tables {
+    /// The highest version of any applied entry, or the default before 0.4.0; see [`State::version`].
+    pub version: ClusterVersion,
     pub cluster: Option<Arc<Cluster>>,
-    #[serde(deserialize_with = "read::table")]
-    pub nodes: OrdMap<NodeId, Arc<Node>>,
-    #[serde(deserialize_with = "read::table")]
-    pub services: OrdMap<ServiceId, Arc<Service>>,
-    pub tasks: Pages<Task>,
-    /// Log index of the last change to any endpoint.
-    pub endpoints_version: u64,
-    /// At the end: states of older releases have none.
-    #[serde(deserialize_with = "crate::security::tail::deserialize")]
     pub security: Option<Arc<Security>>,
-    #[serde(
-        deserialize_with = "crate::security::tail::deserialize",
-        skip_serializing_if = "Option::is_none"
-    )]
-    pub newer: Option<Arc<NewerTables>>,
+    pub users: Arc<UserTables>,
+    #[serde(with = "rows")]
+    pub nodes: OrdMap<NodeId, Arc<Node>>,
+    #[serde(with = "rows")]
+    pub services: OrdMap<ServiceId, Arc<Service>>,
+    /// Tasks are stored by position, after the other tables.
+    #[serde(skip)]
+    pub tasks: Pages<Task>,
+    /// Changes that wait for their dependencies, by the name of the service.
+    #[serde(with = "rows")]
+    pub queue: OrdMap<String, Arc<QueuedChange>>,
+    /// The log index of the last change to any endpoint.
+    pub endpoints_version: u64,
+    /// `None` until the first network is created, which also sets the address pool.
+    pub networks: Option<Arc<Networks>>,
+    pub ingress: Arc<IngressTables>,
+    /// Registry credentials by scope: a registry, optionally with the beginning of a repository's name.
+    #[serde(with = "rows")]
+    pub logins: OrdMap<String, Arc<Login>>,
+    /// Secrets and configs.
+    #[serde(with = "rows")]
+    pub files: OrdMap<(FileKind, String), Arc<StoredFile>>,
+    #[serde(with = "rows")]
+    pub volumes: OrdMap<String, Arc<Volume>>,
+    /// The nodes that have the data of plain volumes, which are not in `volumes`.
+    #[serde(with = "rows")]
+    pub volume_homes: OrdMap<PlainPart, NodeId>,
+    /// The copies that nodes must delete, with the time of the order.
+    #[serde(with = "rows")]
+    pub discards: OrdMap<(NodeId, PartCopy), u64>,
+    /// Set forever by the first write to the volumes. As in 0.3.0, whose states must stay equal to ours, a write to the
+    /// users, the queue, the ingress or the data settings also sets it.
+    pub has_had_volumes: bool,
+    /// `None` until a volume has a second copy, snapshots or backups, or the settings for these are changed.
+    pub data_settings: Option<Arc<DataSettings>>,
+    /// `None` until the leader has started the event history.
+    pub monitoring: Option<MonitoringTables>,
 }
 
 /// What the unfinished tasks of a node hold.
@@ -134,12 +163,11 @@ impl Usage {
 impl From<Tables> for State {
     fn from(tables: Tables) -> Self {
         let mut state = State { tables, ..State::default() };
-        state.unpack_monitoring();
-        state.derive_routed();
         // Shares the values with the state's own; nothing below changes them.
         let known = state.tables.clone();
         for service in known.services.values() {
             state.index_service(service);
+            state.index_routed(service.id, service.routed.as_ref());
         }
         state.index_all_tasks();
         // After the tasks: nodes are known by what they hold.
@@ -153,15 +181,13 @@ impl From<Tables> for State {
     }
 }
 
-impl From<State> for Tables {
-    fn from(mut state: State) -> Self {
-        state.pack_monitoring();
-        state.tables
-    }
-}
-
 /// Reading.
 impl State {
+    /// Returns the version in whose format the managers write. It only rises, and a manager below it cannot take part.
+    pub fn version(&self) -> ClusterVersion {
+        self.tables.version.max(ClusterVersion::V0_3)
+    }
+
     pub fn cluster(&self) -> Option<&Cluster> {
         self.tables.cluster.as_deref()
     }
@@ -304,7 +330,7 @@ impl State {
     pub(crate) fn put_service(&mut self, service: Arc<Service>) {
         self.unindex_service(service.id);
         self.index_service(&service);
-        self.store_routed(service.id, service.routed.as_ref());
+        self.index_routed(service.id, service.routed.as_ref());
         self.tables.services.insert(service.id, service);
     }
 
@@ -327,7 +353,7 @@ impl State {
 
     pub(crate) fn remove_service(&mut self, id: ServiceId) {
         self.unindex_service(id);
-        self.store_routed(id, None);
+        self.index_routed(id, None);
         self.tables.services.remove(&id);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Managers write `desired`, agents' reports write `status`; both only move forward.
 
-pub mod condition;
+mod condition;
 mod stored;
 
 use std::fmt;
@@ -10,6 +10,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::condition::{
+    ClosedPorts, Conditions, FailureReason, OpenPorts, PendingReason, StatusReason,
+};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::sparse::{Absent, Sparse};
 
@@ -56,15 +59,7 @@ impl Absent for Extras {
         &Self { not_before_ms: 0, target: None, beside: None, generic: Vec::new() };
 }
 
-/// What a worker's message begins with when the health check of a task failed for good.
-pub const UNHEALTHY: &str = "unhealthy";
-
 impl Task {
-    /// It failed its health check, and goes on because its spec says so.
-    pub fn is_unhealthy(&self) -> bool {
-        self.status.details.message.as_ref().is_some_and(|message| message.starts_with(UNHEALTHY))
-    }
-
     /// The container may be running, or be about to: counts against its node's capacity.
     pub fn holds_resources(&self) -> bool {
         self.node.is_some() && !self.status.state.is_terminal()
@@ -213,10 +208,20 @@ pub struct Details {
     /// For people: what went wrong.
     pub error: Option<Arc<str>>,
     pub exit_code: Option<i32>,
+    pub conditions: Conditions,
+}
+
+impl Details {
+    /// Replaces the message together with the conditions that it describes. The error and its reason stay.
+    pub(crate) fn set_message(&mut self, message: Option<Arc<str>>, conditions: Conditions) {
+        self.message = message;
+        self.conditions = Conditions { failure: self.conditions.failure, ..conditions };
+    }
 }
 
 impl Absent for Details {
-    const ABSENT: &Self = &Self { message: None, error: None, exit_code: None };
+    const ABSENT: &Self =
+        &Self { message: None, error: None, exit_code: None, conditions: Conditions::NONE };
 }
 
 impl TaskStatus {

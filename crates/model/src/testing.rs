@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::ClusterVersion;
 use crate::apply::apply;
 use crate::cluster::{Cluster, Secret};
-use crate::command::{Command, ServiceChange};
+use crate::command::ServiceWrite;
+use crate::command::{Command, ServiceChange, StatusReport};
 use crate::id::{ClusterId, ServiceId};
 use crate::spec::{Mode, ServiceSpec};
 use crate::state::State;
@@ -25,8 +27,32 @@ pub fn service(name: &str, replicas: u32) -> ServiceSpec {
 /// Queues the creation of a service in an empty state.
 pub fn queue_service(state: &mut State, spec: ServiceSpec) {
     let change = ServiceChange::Create { id: ServiceId(1), spec: Arc::new(spec) };
-    let command = Command::QueueChange { change, volumes: Vec::new(), after: Vec::new(), at_ms: 1 };
+    let command =
+        Command::from(ServiceWrite { after: Some(Vec::new()), ..ServiceWrite::new(change, 1) });
     apply(state, 1, &command).reply.expect("the change is valid");
+}
+
+/// Encodes a state in the newest format and decodes it again.
+pub fn round_trip(state: &State) -> State {
+    let mut bytes = Vec::new();
+    crate::format::encode_by_name(state, &mut bytes).expect("the state can be encoded");
+    crate::format::decode_state(&mut bytes.as_slice()).expect("the state can be decoded")
+}
+
+/// Derives the conditions of a report from its texts, as a manager does for a worker of 0.3.0.
+pub fn with_conditions(report: StatusReport) -> StatusReport {
+    let conditions =
+        crate::legacy::messages::conditions(report.message.as_deref(), report.error.as_deref());
+    StatusReport { conditions, ..report }
+}
+
+/// Returns the oldest release that can read all of the state.
+pub fn oldest_reader(state: &State) -> ClusterVersion {
+    match crate::legacy::state::downgrade(state) {
+        Some((..=4, _)) => ClusterVersion::V0_2,
+        Some(_) => ClusterVersion::V0_3,
+        None => ClusterVersion::V0_4,
+    }
 }
 
 /// A cluster as founded, with no managers and nothing in its secrets.

@@ -40,7 +40,7 @@ pub enum UserChange {
     /// Refused when the name is taken.
     Create {
         name: String,
-        #[serde(with = "crate::named")]
+        #[serde(with = "crate::legacy::json")]
         user: User,
     },
     /// The user gets another certificate. Refused when the user was revoked meanwhile.

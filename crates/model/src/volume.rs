@@ -26,6 +26,7 @@ use std::str::FromStr;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::is_default;
 use crate::mutants::{Mutant, is};
 
 use crate::id::{NodeId, ServiceId, TaskId};
@@ -44,18 +45,18 @@ pub(crate) use plain::PlainPart;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeSpec {
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
     /// What has a part of its own. None: each slot, and other services that name the volume share the parts.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub per: Option<Per>,
     /// Mounted instead of folders of nodes, under the names of Docker's `local` driver: `type`, `o`, `device`.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub options: BTreeMap<String, String>,
     /// Room for each part, taken at once and never exceeded; 0: what the node's disk has.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub size_bytes: u64,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub protection: Protection,
 }
 
@@ -101,50 +102,50 @@ pub struct Part {
     /// Of the copy that counts; 0 while it is still brought in from elsewhere.
     pub epoch: u64,
     /// Those that were given it and have not ended, as far as the managers know: their containers may write it.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub tasks: BTreeSet<TaskId>,
     /// A task ran with it: later ones must find what that wrote.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub written: bool,
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub transfer: Option<Transfer>,
     /// Why it did not get to another node.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub trouble: Option<Trouble>,
     /// How its copy is stored. None: as the size of its volume says, see [`Volume::form`].
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub form: Option<Form>,
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub second: Option<SecondCopy>,
     /// The copy that will replace `second` on another node. Until it is current, `second` is kept current too. It cannot
     /// take over before its promotion, but can at once afterwards: the lease needs the answers of both nodes meanwhile.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub replacement: Option<SecondCopy>,
     /// As its home reports them, the oldest first.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub snapshots: Vec<Snapshot>,
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub asides: Vec<Aside>,
     /// The numbers of the last asides that users removed. A worker deletes these from an image that stays in use. It
     /// keeps other unlisted ones for 7 days, because recovered managers may not know of them.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub removed_asides: Vec<u64>,
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub backups: Backups,
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub restore: Option<Restore>,
     /// How the last restore ended, or its last try.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub restored: Option<Outcome>,
     /// Its home was removed, and a second copy or backup may bring it back. `home` names no node then.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub lost: bool,
     /// It went back with this service. Tasks of other revisions than the service's do not get it, until one of
     /// that revision has it and none of them waits any more.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub rolled_back: Option<ServiceId>,
     /// A target that the cluster has left and that has backups of this part. It is empty if none is known.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub former_backup_target: String,
 }
 
@@ -154,7 +155,7 @@ pub struct Part {
 pub struct Outcome {
     pub ticket: u64,
     pub at_ms: u64,
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub error: Option<String>,
 }
 
@@ -166,10 +167,6 @@ pub struct PartCopy {
     pub epoch: u64,
     /// For people.
     pub volume: String,
-}
-
-fn unset<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 impl VolumeSpec {
@@ -248,12 +245,6 @@ impl Part {
             trouble: called_off.or_else(|| self.trouble.clone()),
             ..self.clone()
         }
-    }
-
-    /// Whether a backup or restore under way has fields that 0.3.0 cannot read.
-    pub(crate) fn uses_backup_sets(&self) -> bool {
-        self.backups.run.iter().any(|run| !run.set.is_empty() || run.awaits_repository)
-            || self.restore.iter().any(|restore| !unset(&restore.set))
     }
 
     /// No task may begin with it at present.

@@ -1,8 +1,11 @@
-//! Generated protobuf types and gRPC stubs, and the descriptor set. No hand-written logic but the size
-//! of buffers.
+//! Generated protobuf types and gRPC stubs, and the descriptor set. The only hand-written parts are the size
+//! of buffers and the lookup of the option `since`.
 #![allow(clippy::all, clippy::too_many_lines, clippy::unwrap_used)] // The code is generated.
 
 mod codec;
+mod versions;
+
+pub use versions::{VersionRequirement, min_version};
 
 /// Encoded `FileDescriptorSet` of everything below.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -12,7 +12,7 @@ mod takeovers;
 
 use std::collections::BTreeSet;
 
-use cluster_model::understanding::KNOWS_COPIES;
+use cluster_model::ClusterVersion;
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Command, Node, NodeId, NodeState, State, apply};
@@ -138,12 +138,12 @@ pub fn able_node(state: &State, id: NodeId) -> Option<&Node> {
 }
 
 fn is_able(node: &Node) -> bool {
-    node.state == NodeState::Ready && node.description.understands() >= KNOWS_COPIES
+    node.state == NodeState::Ready && node.supports(ClusterVersion::V0_3)
 }
 
 /// Whether the node can create a btrfs image now.
 fn supports_btrfs(node: &Node) -> bool {
-    is_able(node) && !node.description.lacks_btrfs()
+    is_able(node) && !node.description.worker.lacks_btrfs
 }
 
 fn convert(plan: &mut Plan<'_>, at: &PartAt) {

@@ -53,7 +53,7 @@ pub use ids::Ids;
 pub use lost::SilentTasks;
 pub use now::{ClockSet, Now, keep_deadlines};
 pub use pass::{plan, plan_looking};
-pub use schedule::{Looks, Wait};
+pub use schedule::Looks;
 pub use scope::concerned;
 
 /// What a pass looks at.

@@ -21,16 +21,16 @@ mod light;
 mod preempt;
 mod rank;
 mod spread;
-mod waiting;
 mod words;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use cluster_model::fit::{self, Coming, Seeker, Supposed};
+use cluster_model::task::PendingReason;
 use cluster_model::{Change, NodeId, ServiceId, State, Task, TaskId, TaskSpec};
 
+use self::words::Explanation;
 use crate::budget::Budgets;
 use crate::draft::Draft;
 use crate::{Ids, Note, restart};
@@ -44,7 +44,6 @@ use rank::{Ranking, place_of};
 use spread::NodeChoice;
 
 pub use light::Looks;
-pub use waiting::Wait;
 
 pub(crate) use claim::name;
 pub(crate) use inspect::{Inspection, RankedNode, failed_before, inspect, inspect_with, objection};
@@ -105,7 +104,7 @@ pub(crate) fn plan(
     let mut placer = Placer::new(&view, draft, room, ids, looks);
     placer.is_settled = is_settled;
     for task in held {
-        placer.explain(task, &words::HELD.into());
+        placer.explain(task, &Explanation::new(PendingReason::Backoff, words::HELD));
     }
     for mut group in groups {
         // Those that may take no room from others get none that their siblings took, and those that can go
@@ -377,7 +376,7 @@ impl<'a> Placer<'a> {
 
     /// What becomes of a group's tasks that found no node.
     fn wait(&mut self, group: &Group<'a>, waiting: &[&'a Task]) {
-        let mut why: Option<Arc<str>> = None;
+        let mut why: Option<Explanation> = None;
         let mut preemption = None;
         let mut hopeless = false;
         let mut unplaced = 0;
@@ -387,10 +386,16 @@ impl<'a> Placer<'a> {
             let promised = if hopeless && alike {
                 None
             } else {
-                let claimed = self.call(group, task).or_else(|| self.claim(group, task));
-                claimed.or_else(|| {
-                    let preemption = preemption.get_or_insert_with(|| Preemption::new(self, group));
-                    self.preempt(group, task, preemption)
+                let for_data = self
+                    .call(group, task)
+                    .map(|text| Explanation::new(PendingReason::Volume, text));
+                for_data.or_else(|| {
+                    let claimed = self.claim(group, task).or_else(|| {
+                        let preemption =
+                            preemption.get_or_insert_with(|| Preemption::new(self, group));
+                        self.preempt(group, task, preemption)
+                    });
+                    claimed.map(|text| Explanation::new(PendingReason::Resources, text))
                 })
             };
             if self.placed.bounded {
@@ -399,46 +404,41 @@ impl<'a> Placer<'a> {
             if let Some(message) = promised {
                 // Room was promised: what the others lack may be something else now.
                 why = None;
-                self.explain(task, &message.into());
+                self.explain(task, &message);
                 continue;
             }
             hopeless |= alike;
             unplaced += 1;
             let message = match &why {
                 Some(why) if group.is_free(task) => why.clone(),
-                _ => words::nowhere(self.draft.state(), group.seeker(task), &self.nodes).into(),
+                _ => words::nowhere(self.draft.state(), group.seeker(task), &self.nodes),
             };
             self.explain(task, &message);
             why = Some(message);
         }
         if let Some(why) = why.filter(|_| unplaced > 0) {
             let service = group.service;
-            self.placed.notes.push(Note::Unplaced { service, tasks: unplaced, why });
+            self.placed.notes.push(Note::Unplaced { service, tasks: unplaced, why: why.message });
         }
     }
 
     /// Only what the task does not already say is written.
-    fn explain(&mut self, task: &Task, why: &Arc<str>) {
-        if task.status.details.message.as_ref().is_some_and(|said| says_the_same(said, why)) {
+    fn explain(&mut self, task: &Task, why: &Explanation) {
+        if task.status.details.message.as_ref().is_some_and(|stored| why.is_equivalent_to(stored)) {
             return;
         }
         if self.is_full() {
             self.placed.bounded = true;
             return;
         }
-        self.draft.decide(Change::Explain { task: task.id, message: why.clone() });
+        self.draft.decide(Change::Explain {
+            task: task.id,
+            reason: why.reason,
+            message: why.message.clone(),
+        });
     }
 
     fn is_full(&self) -> bool {
         self.draft.changes().len() >= self.most
     }
-}
-
-/// The two texts differ at most in amounts of room, which change with every task that comes or
-/// goes: writing each would fill the log with them. A request returns the present ones.
-fn says_the_same(said: &str, now: &str) -> bool {
-    let plain = |text: &str| -> String {
-        text.chars().filter(|c| !c.is_ascii_digit() && *c != '.').collect()
-    };
-    said == now || now.starts_with(words::NOWHERE) && plain(said) == plain(now)
 }

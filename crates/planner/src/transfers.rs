@@ -40,7 +40,8 @@ pub fn stranded(state: &State, now_ms: u64) -> Vec<Command> {
 /// Why the tasks that have a part could not go on where it is to go; none when they can.
 pub fn objection(state: &State, volume: &str, part: PartName, to: NodeId) -> Option<String> {
     let (kept, node) = (state.volume(volume)?.parts.get(&part)?, state.node(to)?);
-    if node.description.lacks_btrfs() && state.volume(volume)?.next_form(kept) == Some(Form::Btrfs)
+    if node.description.worker.lacks_btrfs
+        && state.volume(volume)?.next_form(kept) == Some(Form::Btrfs)
     {
         return Some(format!("{} cannot use btrfs, which this data needs", node.name));
     }

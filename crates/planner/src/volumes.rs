@@ -10,8 +10,8 @@
 
 use std::collections::BTreeSet;
 
+use cluster_model::ClusterVersion;
 use cluster_model::fit::{self, Coming, Seeker};
-use cluster_model::understanding::KNOWS_COPIES;
 use cluster_model::volume::moving::{Transfer, Trouble};
 use cluster_model::volume::{Part, PartName};
 use cluster_model::{Availability, Change, Desired, NodeId, NodeState, Service, State, Task};
@@ -56,7 +56,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
         let is_btrfs = parts.iter().any(|(.., part)| part.is_btrfs());
         let nodes = view.state.nodes().take_while(|_| is_btrfs);
         let unable = nodes.filter(|node| {
-            node.description.understands() < KNOWS_COPIES || node.description.lacks_btrfs()
+            !node.supports(ClusterVersion::V0_3) || node.description.worker.lacks_btrfs
         });
         let unable: Vec<NodeId> = unable.map(|node| node.id).collect();
         tried.extend(&unable);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::Background;
-use cluster_model::command::COMMANDS;
+use cluster_model::ClusterVersion;
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::{ClusterId, NodeId};
 use openraft::SnapshotPolicy;
@@ -44,8 +44,8 @@ pub struct RaftConfig {
     pub background: Background,
     /// Who runs consensus.
     pub threads: Threads,
-    /// The newest set of commands that is understood; smaller than the program's only in tests.
-    pub(crate) commands: u8,
+    /// The version that this manager reports. Tests lower it to act as an older release.
+    pub(crate) version: ClusterVersion,
 }
 
 /// On which threads consensus runs.
@@ -76,7 +76,7 @@ impl RaftConfig {
             disk: Arc::new(OsDisk),
             background: Background::default(),
             threads: Threads::Own,
-            commands: COMMANDS,
+            version: ClusterVersion::CURRENT,
         }
     }
 }

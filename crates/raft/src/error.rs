@@ -62,17 +62,25 @@ pub enum StorageError {
     },
     /// A newer release proposed this command.
     #[error(
-        "the command at log index {index} is from a newer version (command set {found}, this \
+        "the command at log index {index} is from a newer version (version {found}, this \
          program knows up to {known}); start the newer program on this manager, the others go on \
          meanwhile"
     )]
     NewerCommand {
         /// Where in the log it is.
         index: u64,
-        /// The set it belongs to.
-        found: u8,
-        /// The newest set this program understands.
-        known: u8,
+        /// The version of the command.
+        found: cluster_model::ClusterVersion,
+        /// The version of this program.
+        known: cluster_model::ClusterVersion,
+    },
+    /// A command in the log cannot be decoded.
+    #[error("cannot decode the command at log index {index}")]
+    Command {
+        /// The position in the log.
+        index: u64,
+        /// The error of the decoder.
+        source: cluster_model::format::FormatError,
     },
     /// The file was written by a member of another cluster.
     #[error(

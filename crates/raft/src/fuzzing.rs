@@ -8,8 +8,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use cluster_model::command::COMMANDS;
-use cluster_model::{State, apply};
+use cluster_model::format;
+use cluster_model::testing::round_trip;
+use cluster_model::{State, apply_entry};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -123,10 +124,8 @@ pub fn snapshot(bytes: &[u8], mend: bool) -> Option<State> {
 /// Reads `bytes` as what is packed in a snapshot. A state that reads is written to bytes that
 /// read as the same state.
 pub fn state(bytes: &[u8]) -> Option<State> {
-    let read = codec::decode_state(bytes).ok()?;
-    let again = codec::encode(&read).expect("a state that was read encodes");
-    let reread: State = codec::decode(&again).expect("a state that was written reads");
-    assert!(reread == read, "a state changes by being written");
+    let read = format::decode_state(&mut &*bytes).ok()?;
+    assert!(round_trip(&read) == read, "a state changes by being written");
     Some(read)
 }
 
@@ -162,19 +161,17 @@ pub fn commands(encoded: &[&[u8]]) -> State {
     let mut state = State::default();
     let mut twin = State::default();
     for (index, bytes) in (1..).zip(encoded) {
-        let Ok(command) = codec::decode_command(bytes, COMMANDS) else { continue };
+        let Ok(command) = format::decode_command(bytes) else { continue };
         let before = state.clone();
-        let outcome = apply(&mut state, index, &command);
+        let outcome = apply_entry(&mut state, index, &command);
         if outcome.reply.is_err() {
             assert!(state == before, "a refused command changed something: {command:?}");
         }
-        let again = apply(&mut twin, index, &command);
+        let again = apply_entry(&mut twin, index, &command);
         assert_eq!(outcome, again, "apply is not a function: {command:?}");
     }
     assert!(state == twin, "equal commands make different states");
-    let bytes = codec::encode(&state).expect("the state encodes");
-    let read: State = codec::decode(&bytes).expect("the state reads");
-    assert!(read == state, "a snapshot loses something");
+    assert!(round_trip(&state) == state, "a snapshot loses something");
     state
 }
 

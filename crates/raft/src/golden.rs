@@ -14,8 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc;
 
-use cluster_model::State;
-use cluster_model::command::COMMANDS;
+use cluster_model::{ClusterVersion, Command, Envelope, State, format};
 
 use super::cipher::{DataKey, KEY, Keyring};
 use super::codec;
@@ -80,41 +79,72 @@ fn frozen(file: &str, now: &[(String, Vec<u8>)]) -> BTreeMap<String, Vec<u8>> {
     frozen
 }
 
+/// Encodes the samples for a cluster of this version. The one named `by` has a user.
+fn encoded_samples(version: ClusterVersion) -> Vec<(String, Envelope, Vec<u8>)> {
+    let encode = |(name, body): (String, Command)| {
+        let mut envelope = Envelope::from(body);
+        envelope.version = envelope.version.max(version);
+        if name == "by" {
+            (envelope.user, envelope.at_ms) = ("anna".into(), Some(samples::AT_MS));
+        }
+        let bytes = format::encode_command(&envelope).unwrap();
+        (name, envelope, bytes)
+    };
+    samples::commands().into_iter().map(encode).collect()
+}
+
+/// The first byte of a line is the oldest set that could hold the command. This release always writes that of 0.3.0.
 #[test]
-fn commands_read_and_write_as_ever() {
-    let samples = samples::commands();
-    let now: Vec<_> = samples
-        .iter()
-        .map(|(name, command)| (name.clone(), codec::encode_command(command).unwrap().to_vec()))
-        .collect();
+fn commands_of_0_3_0_are_read_and_written_unchanged() {
+    let mut samples = encoded_samples(ClusterVersion::V0_3);
+    samples.retain(|(_, envelope, _)| envelope.body != Command::RaiseVersion);
+    let now: Vec<_> =
+        samples.iter().map(|(name, _, bytes)| (name.clone(), bytes.clone())).collect();
     let frozen = frozen("commands.hex", &now);
-    for (name, command) in &samples {
-        let bytes = &frozen[name];
-        let read = codec::decode_command(bytes, COMMANDS)
-            .unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert_eq!(read, *command, "{name} reads as something else");
-        assert_eq!(
-            hex(&codec::encode_command(&read).unwrap()),
-            hex(&as_written_now(bytes)),
-            "{name} is written otherwise"
-        );
+    for (name, envelope, written) in samples {
+        let bytes = &frozen[&name];
+        let read = format::decode_command(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
+        assert_eq!(read, envelope, "{name} reads as something else");
+        if envelope.version < ClusterVersion::V0_4 {
+            assert_eq!(
+                hex(&written),
+                hex(&[&[11], &bytes[1..]].concat()),
+                "{name} is written otherwise"
+            );
+        }
     }
 }
 
-/// 0.2.0 marked commands and states with the oldest of its versions 2 to 4 that could hold them. Later releases read all
-/// three and write 4.
-fn as_written_now(frozen: &[u8]) -> Vec<u8> {
-    match frozen {
-        [2 | 3, rest @ ..] => [&[4], rest].concat(),
-        _ => frozen.to_vec(),
+/// Later releases may write more fields, so the frozen bytes only have to be readable.
+#[test]
+fn commands_of_0_4_0_are_read_unchanged() {
+    let samples = encoded_samples(ClusterVersion::V0_4);
+    let now: Vec<_> =
+        samples.iter().map(|(name, _, bytes)| (name.clone(), bytes.clone())).collect();
+    let frozen = frozen("commands-13.hex", &now);
+    for (name, envelope, written) in samples {
+        for bytes in [&frozen[&name], &written] {
+            let read =
+                format::decode_command(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
+            assert_eq!(read, envelope, "{name} reads as something else");
+        }
     }
 }
 
 #[test]
 fn every_kind_of_command_is_frozen() {
-    let kinds: std::collections::BTreeSet<usize> =
-        samples::commands().iter().map(|(_, command)| samples::kind(command)).collect();
-    assert_eq!(kinds, (0..samples::KINDS).collect());
+    // Serde's error lists the names of all variants.
+    let error = serde_json::from_str::<Command>("\"?\"").unwrap_err().to_string();
+    let variants: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
+    assert!(variants.contains(&"WriteService"), "{error}");
+    let sampled: Vec<String> =
+        samples::commands().iter().map(|(_, it)| serde_json::to_string(it).unwrap()).collect();
+    for variant in variants {
+        assert!(
+            sampled.iter().any(|json| json.split('"').nth(1) == Some(variant)),
+            "{variant} has no sample"
+        );
+    }
 }
 
 #[test]
@@ -139,11 +169,6 @@ fn members_and_what_a_snapshot_covers_read_and_write_as_ever() {
 /// releases that apply the same log must agree to the bit.
 #[test]
 fn the_state_reads_and_writes_as_ever_and_apply_makes_it() {
-    let encode = |state: &State| {
-        let mut bytes = Vec::new();
-        codec::encode_state(state, &mut bytes).unwrap();
-        bytes
-    };
     let states = [
         samples::state(),
         samples::newer_state(),
@@ -157,16 +182,46 @@ fn the_state_reads_and_writes_as_ever_and_apply_makes_it() {
     ];
     let name = |format| if format == 1 { "state".to_owned() } else { format!("state-{format}") };
     let now: Vec<_> =
-        (1..).zip(states).map(|(format, state)| (name(format), encode(&state))).collect();
-    let frozen = frozen("state.hex", &now);
-    for ((name, made), format) in now.iter().zip(1u8..) {
-        let bytes = &frozen[name];
+        (1..).zip(&states).map(|(format, state)| (name(format), encode(state))).collect();
+    let old = frozen("state.hex", &now);
+    let raised = states.clone().map(|mut state| {
+        let raise = Envelope { version: ClusterVersion::V0_4, ..Command::RaiseVersion.into() };
+        cluster_model::apply_entry(&mut state, u64::MAX, &raise).reply.unwrap();
+        state
+    });
+    let by_name: Vec<_> =
+        (1..).zip(&raised).map(|(format, state)| (name(format), encode(state))).collect();
+    let new = frozen("state-13.hex", &by_name);
+    let decode = |mut bytes: &[u8]| format::decode_state(&mut bytes).unwrap();
+    for (((name, made), format), raised) in now.iter().zip(1u8..).zip(&raised) {
+        let bytes = &old[name];
         assert_eq!(bytes.first(), Some(&format), "{name} claims another format");
-        let read = codec::decode_state(bytes.as_slice()).unwrap();
-        let bytes = &as_written_now(bytes);
-        assert_eq!(hex(&encode(&read)), hex(bytes), "{name} is written otherwise");
-        assert_eq!(hex(made), hex(bytes), "apply makes another {name} of the same commands");
+        let read = decode(bytes);
+        // This release writes only the newest formats of 0.2.0 and 0.3.0.
+        let bytes = [&[if format <= 4 { 4 } else { 9 }], &bytes[1..]].concat();
+        assert_eq!(hex(&encode(&read)), hex(&bytes), "{name} is written otherwise");
+        assert_eq!(hex(made), hex(&bytes), "apply makes another {name} of the same commands");
+        assert!(
+            read == states[usize::from(format) - 1],
+            "{name} reads as another state than apply makes"
+        );
+        assert!(decode(&new[name]) == *raised, "{name} of 0.4.0 reads as another state");
+        assert!(
+            decode(&encode(raised)) == *raised,
+            "{name} loses something when it is stored by name"
+        );
     }
+}
+
+fn encode(state: &State) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    format::encode_state(state, &mut bytes).unwrap();
+    bytes
+}
+
+/// Encodes a command as 0.1.0 did, for the frozen log.
+fn in_first_set(command: Command) -> bytes::Bytes {
+    [&[1], &format::encode_command(&command.into()).unwrap()[1..]].concat().into()
 }
 
 #[test]
@@ -185,7 +240,7 @@ fn snapshot_files_read_as_ever() {
     let (meta, file) = store.current().unwrap();
     assert_eq!(meta, meta_at(3, 41));
     let (_, read) = store.read(&file).unwrap();
-    assert_eq!(codec::encode(&read).unwrap(), codec::encode(&state).unwrap());
+    assert_eq!(encode(&read), encode(&state));
 }
 
 fn put(disk: &SimDisk, path: &Path, bytes: &[u8]) {
@@ -197,7 +252,7 @@ fn put(disk: &SimDisk, path: &Path, bytes: &[u8]) {
 
 fn records() -> Vec<(&'static str, Record)> {
     let at = Position { term: 3, index: 41 };
-    let payload = codec::encode(&samples::commands()[0].1).unwrap();
+    let payload = in_first_set(samples::commands().remove(0).1);
     let entry = |kind, payload| Record::Entry(LogEntry { at, kind, payload });
     vec![
         ("blank", entry(EntryKind::Blank, Default::default())),
@@ -278,7 +333,7 @@ fn encrypted_files_read_as_ever() {
     let (meta, file) = store.current().unwrap();
     assert_eq!(meta, meta_at(3, 41));
     let (_, read) = store.read(&file).unwrap();
-    assert_eq!(codec::encode(&read).unwrap(), codec::encode(&state).unwrap());
+    assert_eq!(encode(&read), encode(&state));
 }
 
 const OWNER: Owner = Owner { cluster_id: 7, node_id: 1 };
@@ -300,7 +355,7 @@ fn entries() -> Vec<LogEntry> {
         .map(|index| LogEntry {
             at: Position { term: 3, index },
             kind: EntryKind::Command,
-            payload: codec::encode(&super::tests::fixture::write(index)).unwrap(),
+            payload: in_first_set(super::tests::fixture::write(index)),
         })
         .collect()
 }

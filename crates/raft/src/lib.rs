@@ -3,7 +3,7 @@
 //!
 //! Reading order: `node` (the handle), `propose`, `read`, `members` and `seats` (what it does),
 //! `joint` (how their changes are finished),
-//! `recall` (whether a log went back in time), `blank` (managers without one), `recent` (what became of a command), `understood` (which commands all managers know),
+//! `recall` (whether a log went back in time), `blank` (managers without one), `recent` (what became of a command), `peer_versions` (which commands all managers know),
 //! `leadership` (who leads), `machine` (apply and views), `saving` (when it is written down),
 //! `network` and `service` (client and server of the protocol), `candidacy` (a message of it), `standstill` (its patience), `storage` and `log` (durability),
 //! `snapshot`, `offline` (folders of managers that do not run), `disk` (files), `types` (openraft's
@@ -33,6 +33,7 @@ pub mod metrics;
 mod network;
 mod node;
 pub mod offline;
+mod peer_versions;
 mod peers;
 mod propose;
 mod read;
@@ -48,7 +49,6 @@ mod storage;
 #[cfg(test)]
 mod tests;
 mod types;
-mod understood;
 
 pub use cipher::{DataKey, KEY, Keyring, seal_small, unseal_small};
 pub use codec::CodecError;

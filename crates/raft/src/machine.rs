@@ -11,13 +11,12 @@ use std::sync::Arc;
 
 use cluster_daemon::Background;
 use cluster_model::mutants::{Mutant, is};
-use cluster_model::{Command, State};
+use cluster_model::{ClusterVersion, Envelope, State, format};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
-use super::codec::{self, CodecError};
 use super::error::StorageError;
 use super::recent::Recent;
 use super::snapshot::{SnapshotFile, SnapshotStore};
@@ -71,8 +70,8 @@ pub(crate) struct Machine {
     membership: StoredMembership,
     snapshots: SnapshotStore,
     published: Published,
-    /// The newest set of commands that is understood.
-    commands: u8,
+    /// The newest version that this manager supports.
+    version: ClusterVersion,
     /// Where snapshots are written.
     background: Background,
 }
@@ -82,7 +81,7 @@ impl Machine {
     pub(crate) fn open(
         snapshots: SnapshotStore,
         published: Published,
-        commands: u8,
+        version: ClusterVersion,
         background: Background,
     ) -> Result<Self, StorageError> {
         let mut machine = Self {
@@ -91,7 +90,7 @@ impl Machine {
             membership: StoredMembership::default(),
             snapshots,
             published,
-            commands,
+            version,
             background,
         };
         if let Some((_, file)) = machine.snapshots.current() {
@@ -123,7 +122,7 @@ impl Machine {
         let command = self.decode(index, proposal)?;
         // An invariant that breaks inside apply must stop this manager, not poison it.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            cluster_model::apply(&mut self.state, index, &command)
+            cluster_model::apply_entry(&mut self.state, index, &command)
         }));
         match outcome {
             Ok(outcome) => {
@@ -139,13 +138,13 @@ impl Machine {
 
     /// To skip a command that this program does not know would make another state than the others
     /// have.
-    fn decode(&self, index: u64, proposal: &Proposal) -> Result<Command, StorageError> {
-        codec::decode_command(&proposal.0, self.commands).map_err(|source| match source {
-            CodecError::Newer(found) if found > self.commands => {
-                StorageError::NewerCommand { index, found, known: self.commands }
-            }
-            source => StorageError::Payload { what: "the command", index, source },
-        })
+    fn decode(&self, index: u64, proposal: &Proposal) -> Result<Envelope, StorageError> {
+        let (found, known) = (format::version_of(&proposal.0), self.version);
+        if found > known {
+            return Err(StorageError::NewerCommand { index, found, known });
+        }
+        format::decode_command(&proposal.0)
+            .map_err(|source| StorageError::Command { index, source })
     }
 
     fn stop(&self, error: StorageError) -> io::Error {

@@ -162,7 +162,7 @@ impl RaftNode {
             return Ok(self.view().applied_index);
         }
         self.teach(id, address).await?;
-        if let Err(reason) = self.check_newcomer(id) {
+        if let Err(reason) = self.check_new_voter(id) {
             // It stays no member, not even one that only listens.
             let forget = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
             let _ = self.change(forget, false, self.timing().majority).await;

@@ -26,12 +26,12 @@ use tonic::transport::Channel;
 
 use super::candidacy::Candidacy;
 use super::codec;
+use super::peer_versions::PeerVersions;
 use super::peers::{Lane, Peers};
 use super::recall::{LogPosition, Recall};
 use super::snapshot::SnapshotFile;
 use super::standstill::standstill;
 use super::types::{Node, Snapshot, StreamAppendResult, Types, Vote};
-use super::understood::Understood;
 
 /// A stream must open, and an append be answered, within this; otherwise the connection is dead.
 const STALL: Duration = Duration::from_secs(3);
@@ -48,7 +48,7 @@ type RpcError = RPCError<Types>;
 pub(crate) struct Network {
     pub(crate) peers: Peers,
     /// Hears what the others say of themselves.
-    pub(crate) understood: Understood,
+    pub(crate) peer_versions: PeerVersions,
     /// Hears for whom they vote.
     pub(crate) recall: Recall,
 }
@@ -57,9 +57,9 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, node: &Node) -> Peer {
-        let (peers, understood) = (self.peers.clone(), self.understood.clone());
+        let (peers, peer_versions) = (self.peers.clone(), self.peer_versions.clone());
         let (recall, address) = (self.recall.clone(), node.addr.clone());
-        Peer { peers, understood, recall, to: target, address, lane: Lane::Bulk }
+        Peer { peers, peer_versions, recall, to: target, address, lane: Lane::Bulk }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> Peer {
@@ -70,7 +70,7 @@ impl RaftNetworkFactory<Types> for Network {
 /// One manager as seen from this one.
 pub(crate) struct Peer {
     peers: Peers,
-    understood: Understood,
+    peer_versions: PeerVersions,
     recall: Recall,
     to: u64,
     address: String,
@@ -206,7 +206,7 @@ impl NetStreamAppend<Types> for Peer {
             let requests = requests(
                 input,
                 self.to,
-                (self.understood.clone(), self.recall.clone()),
+                (self.peer_versions.clone(), self.recall.clone()),
                 sent.clone(),
             );
             let answers = match self.open(requests).await {
@@ -230,7 +230,7 @@ impl NetStreamAppend<Types> for Peer {
 fn requests<S>(
     input: S,
     to: u64,
-    (understood, recall): (Understood, Recall),
+    (peer_versions, recall): (PeerVersions, Recall),
     sent: Arc<AtomicU64>,
 ) -> impl Stream<Item = pb::AppendRequest> + Send + 'static
 where
@@ -245,7 +245,7 @@ where
             }
         };
         sent.fetch_add(1, Ordering::Relaxed);
-        let (commands, held) = (understood.told(), recall.told());
+        let (commands, held) = (peer_versions.all(), recall.told());
         std::future::ready(body.map(|body| pb::AppendRequest { to, body, commands, held }))
     });
     encoded.fuse()
@@ -270,7 +270,7 @@ impl<'a> Answers<'a> {
             match tokio::time::timeout(STALL, self.answers.message()).await {
                 Ok(Ok(Some(answer))) => {
                     self.received += 1;
-                    self.peer.understood.hear(self.peer.to, answer.commands);
+                    self.peer.peer_versions.record(self.peer.to, answer.commands);
                     if let Some(watched) = self.watched.take() {
                         watched.answered();
                     }

@@ -3,6 +3,8 @@
 //! Consensus has a small runtime of its own, so that work elsewhere in the process cannot delay
 //! heartbeats; dropping the last handle ends everything in it.
 
+mod versions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -31,6 +33,7 @@ use super::leadership::{Leadership, leader_of, watch_over};
 use super::log::{self, Log, LogThread, Owner};
 use super::machine::{Machine, Published, View};
 use super::network::Network;
+use super::peer_versions::PeerVersions;
 use super::peers::{Connector, ConnectorError, Lane, MESSAGE_LIMIT, Peers};
 use super::propose::{Applied, Failure, ProposeError};
 use super::read::{self, Reader};
@@ -41,7 +44,6 @@ use super::service::RaftService;
 use super::snapshot::SnapshotStore;
 use super::storage::LogStore;
 use super::types::{Node, Raft};
-use super::understood::Understood;
 
 /// Why consensus did not start.
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +89,7 @@ pub(super) struct Inner {
     config: RaftConfig,
     raft: Raft,
     peers: Peers,
-    understood: Understood,
+    peer_versions: PeerVersions,
     recall: Recall,
     published: Published,
     snapshots: SnapshotStore,
@@ -125,7 +127,7 @@ impl Files {
         let snapshots =
             SnapshotStore::open_with(disk.clone(), &folder, owner.cluster_id, keys.clone())?;
         let machine =
-            Machine::open(snapshots.clone(), published, config.commands, config.background)?;
+            Machine::open(snapshots.clone(), published, config.version, config.background)?;
         let folder = log::folder(&dir);
         let (log, thread) =
             Log::open_with(disk.clone(), &folder, owner, config.log, config.threads, keys)?;
@@ -200,10 +202,10 @@ impl RaftNode {
         };
         let handle = threads.as_ref().and_then(OwnThreads::handle).unwrap_or_else(Handle::current);
         let peers = Peers::new(connector, handle.clone());
-        let understood = Understood::new(config.node_id, config.commands);
+        let peer_versions = PeerVersions::new(config.node_id, config.version);
         let network = Network {
             peers: peers.clone(),
-            understood: understood.clone(),
+            peer_versions: peer_versions.clone(),
             recall: recall.clone(),
         };
         let store = LogStore(log.clone());
@@ -230,7 +232,7 @@ impl RaftNode {
             config,
             raft,
             peers,
-            understood,
+            peer_versions,
             recall,
             published,
             snapshots,
@@ -291,7 +293,10 @@ impl RaftNode {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) => return Err(BootstrapError::Form(error.to_string())),
         }
-        self.propose(first).await.map_err(BootstrapError::FirstCommand)
+        let version = self.peer_versions().own();
+        self.propose(cluster_model::Envelope { version, ..first.into() })
+            .await
+            .map_err(BootstrapError::FirstCommand)
     }
 
     /// The gRPC service for the other managers.
@@ -431,8 +436,8 @@ impl RaftNode {
         &self.inner.peers
     }
 
-    pub(crate) fn understood(&self) -> &Understood {
-        &self.inner.understood
+    pub(crate) fn peer_versions(&self) -> &PeerVersions {
+        &self.inner.peer_versions
     }
 
     pub(crate) fn recall(&self) -> &Recall {

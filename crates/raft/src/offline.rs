@@ -7,7 +7,6 @@
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use cluster_model::command::COMMANDS;
 use cluster_model::{ClusterId, NodeId, State};
 
 use super::cipher::Keyring;
@@ -94,9 +93,9 @@ fn replay(snapshots: &SnapshotStore, log: &Log) -> Result<Contents, StorageError
             match entry.kind {
                 EntryKind::Blank => {}
                 EntryKind::Command => {
-                    let command = codec::decode_command(&entry.payload, COMMANDS)
-                        .map_err(unreadable("the command"))?;
-                    cluster_model::apply(&mut state, index, &command);
+                    let command = cluster_model::format::decode_command(&entry.payload)
+                        .map_err(|source| StorageError::Command { index, source })?;
+                    cluster_model::apply_entry(&mut state, index, &command);
                 }
                 EntryKind::Members => {
                     membership =

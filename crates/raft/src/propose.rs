@@ -15,16 +15,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster_daemon::lock;
-use cluster_model::{Command, NodeId, Refusal, Reply};
+use cluster_model::{Envelope, NodeId, Refusal, Reply, format};
 use cluster_pb::raft::v1 as pb;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftError};
 use tokio::time::Instant;
 
 use super::codec;
 use super::node::RaftNode;
+use super::peer_versions::VersionConflict;
 use super::peers::Lane;
 use super::types::{Proposal, Response, Types};
-use super::understood::Lacking;
 
 /// Largest encoded command.
 pub const COMMAND_LIMIT: usize = 8 << 20;
@@ -76,7 +76,7 @@ pub enum ProposeError {
     },
     /// It does not encode.
     #[error("the command cannot be encoded")]
-    Encode(#[source] codec::CodecError),
+    Encode(#[source] format::FormatError),
 }
 
 /// Why one attempt at one manager failed.
@@ -129,17 +129,18 @@ pub(super) fn member(leader: pb::NotLeader) -> Failure {
 
 impl RaftNode {
     /// Proposes a command and waits until it is applied here.
-    pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
-        self.propose_within(&command, self.timing().propose).await
+    pub async fn propose(&self, command: impl Into<Envelope>) -> Result<Applied, ProposeError> {
+        self.propose_within(command.into(), self.timing().propose).await
     }
 
     /// As `propose`, looking for a leader no longer than `patience`.
     pub async fn propose_within(
         &self,
-        command: &Command,
+        mut command: Envelope,
         patience: Duration,
     ) -> Result<Applied, ProposeError> {
-        let body = codec::encode_command(command).map_err(ProposeError::Encode)?;
+        command.version = command.version.max(self.look(|view| view.state.version()));
+        let body = Bytes::from(format::encode_command(&command).map_err(ProposeError::Encode)?);
         if body.len() > COMMAND_LIMIT {
             return Err(ProposeError::TooLarge { size: body.len(), limit: COMMAND_LIMIT });
         }
@@ -281,10 +282,10 @@ impl RaftNode {
         body: Bytes,
         patience: Duration,
     ) -> Result<(u64, Response), Failure> {
-        self.check_understood(&body).map_err(|lacking| match lacking {
-            Lacking::Older(reason) => Failure::NotUnderstood(reason),
-            Lacking::Unheard(reason) => {
-                tracing::debug!(reason, "a command waits");
+        self.check_versions(&body).map_err(|conflict| match conflict {
+            VersionConflict::Older { .. } => Failure::NotUnderstood(conflict.to_string()),
+            VersionConflict::Unknown { .. } => {
+                tracing::debug!(reason = %conflict, "a command waits");
                 Failure::NotLeader(None)
             }
         })?;

@@ -49,7 +49,7 @@ impl RaftNode {
 
     /// Lets a learner vote, as the leader.
     pub async fn promote_here(&self, id: NodeId) -> Result<u64, MembersError> {
-        self.check_newcomer(id).map_err(|reason| MembersError::NotDone { reason })?;
+        self.check_new_voter(id).map_err(|reason| MembersError::NotDone { reason })?;
         let add = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
         Ok(self.change(add, false, self.timing().propose).await?)
     }
@@ -62,7 +62,7 @@ impl RaftNode {
 
     /// Gives one manager's vote to another in one step, as the leader.
     pub async fn swap_here(&self, promote: NodeId, demote: NodeId) -> Result<u64, MembersError> {
-        self.check_newcomer(promote).map_err(|reason| MembersError::NotDone { reason })?;
+        self.check_new_voter(promote).map_err(|reason| MembersError::NotDone { reason })?;
         let voters = self.members().into_iter().filter(|member| member.voter);
         let mut after: BTreeSet<u64> = voters.map(|member| member.id.0).collect();
         after.remove(&demote.0);

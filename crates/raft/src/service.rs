@@ -94,7 +94,7 @@ impl pb::raft_server::Raft for RaftService {
     ) -> Result<Response<Answers>, Status> {
         self.check_part()?;
         let me = self.node.id();
-        let understood = self.node.understood().clone();
+        let peer_versions = self.node.peer_versions().clone();
         let (node, recall) = (self.node.clone(), self.node.recall().clone());
         let refusal = Arc::new(OnceLock::new());
         let refused = refusal.clone();
@@ -103,7 +103,7 @@ impl pb::raft_server::Raft for RaftService {
             let decoded = message.and_then(|message| {
                 check_target(me, message.to)?;
                 node.check_log(&message.held)?;
-                understood.learn(&message.commands);
+                peer_versions.record_all(&message.commands);
                 recall.learn(message.held);
                 codec::decode::<AppendEntriesRequest<Types>>(&message.body).map_err(malformed)
             });
@@ -114,7 +114,7 @@ impl pb::raft_server::Raft for RaftService {
             });
             std::future::ready(usable.ok())
         });
-        let commands = u32::from(self.node.understood().own());
+        let commands = u32::from(self.node.peer_versions().own());
         let answers = self.node.raft().stream_append(requests.fuse()).map(move |answer| {
             let answer = answer.map_err(stopped)?;
             let body = codec::encode(&answer).map_err(unencodable)?;

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex};
 
 use cluster_daemon::lock;
 use cluster_model::State;
+use cluster_model::format::{self, FormatError};
 use serde::{Deserialize, Serialize};
 
 use super::cipher::{FileCipher, KEY_BLOCK, Keyring};
@@ -79,6 +80,13 @@ struct Head {
     /// Where the blocks start.
     start: u64,
     cipher: Option<FileCipher>,
+}
+
+fn to_io_error(error: FormatError) -> std::io::Error {
+    match error {
+        FormatError::Io(error) => error,
+        error => std::io::Error::other(error),
+    }
 }
 
 impl SnapshotStore {
@@ -161,7 +169,7 @@ impl SnapshotStore {
             let mut blocks = body::writer(file.clone(), header.len() as u64, cipher);
             let packer = zstd::Encoder::new(&mut blocks, LEVEL)?;
             let mut fields = BufWriter::with_capacity(FIELDS, packer);
-            codec::encode_state(state, &mut fields)?;
+            format::encode_state(state, &mut fields).map_err(to_io_error)?;
             fields.into_inner().map_err(IntoInnerError::into_error)?.finish()?;
             blocks.finish().map(|output| output.len)
         })();
@@ -333,7 +341,8 @@ impl SnapshotStore {
         let mut blocks = body::reader(snapshot, start, cipher);
         let state = (|| {
             let unpacked = zstd::Decoder::new(&mut blocks)?;
-            codec::decode_state(BufReader::with_capacity(FIELDS, unpacked))
+            format::decode_state(&mut BufReader::with_capacity(FIELDS, unpacked))
+                .map_err(to_io_error)
         })();
         // A bad block stops the decoder with a vaguer error than its own.
         if let Some(error) = blocks.take_error() {

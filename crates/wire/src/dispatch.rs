@@ -6,11 +6,9 @@ use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::{Desired, Observed, Service, StatusReport, Task};
 use cluster_pb::dispatcher::v1 as pb;
 
-use crate::DecodeError;
 use crate::held::HeldTask;
 use crate::spec::{refuse, task_spec_to_pb};
-
-pub use cluster_model::task::condition::NOTHING_LISTENS;
+use crate::{DecodeError, conditions};
 
 /// Longest text of a report that is kept.
 const TEXT_MAX: usize = 512;
@@ -78,12 +76,15 @@ pub fn report_from_pb(report: pb::TaskReport) -> Result<StatusReport, DecodeErro
     let text = |text: String| -> Option<Arc<str>> {
         (!text.is_empty()).then(|| text.chars().take(TEXT_MAX).collect::<String>().into())
     };
+    let (message, error) = (text(report.message), text(report.error));
+    let texts = [&message, &error].map(|text| text.as_deref().unwrap_or_default());
     Ok(StatusReport {
+        conditions: conditions::from_pb(report.conditions.as_ref(), texts[0], texts[1]),
         task,
         state: observed_from_str(&report.state)?,
         at_ms: report.at_ms,
-        message: text(report.message),
-        error: text(report.error),
+        message,
+        error,
         exit_code: report.exit_code,
         oom: report.oom,
         ready: report.ready,
@@ -93,12 +94,14 @@ pub fn report_from_pb(report: pb::TaskReport) -> Result<StatusReport, DecodeErro
 
 pub fn report_to_pb(report: &StatusReport) -> pb::TaskReport {
     let text = |text: &Option<Arc<str>>| text.as_deref().unwrap_or("").to_owned();
+    let (message, error) = (text(&report.message), text(&report.error));
     pb::TaskReport {
+        conditions: conditions::to_pb(&report.conditions, &message, &error),
         task_id: report.task.to_string(),
         state: report.state.to_string(),
         at_ms: report.at_ms,
-        message: text(&report.message),
-        error: text(&report.error),
+        message,
+        error,
         exit_code: report.exit_code,
         oom: report.oom,
         ready: report.ready,

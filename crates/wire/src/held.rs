@@ -2,8 +2,8 @@
 
 use std::borrow::Borrow;
 
+use cluster_model::ClusterVersion;
 use cluster_model::spec::{Disconnect, Protocol};
-use cluster_model::understanding::KNOWS_ROUTES;
 use cluster_model::{Desired, Service, ServiceId, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use sha2::{Digest as _, Sha256};
@@ -25,9 +25,9 @@ pub struct HeldTask {
 
 impl HeldTask {
     /// As a worker that understands so much has to see the task.
-    pub fn of(service: &Service, task: &Task, understands: u32) -> Self {
+    pub fn of(service: &Service, task: &Task, understands: ClusterVersion) -> Self {
         let mut target_ports: Vec<u16> = published_targets(service).collect();
-        if understands >= KNOWS_ROUTES {
+        if understands >= ClusterVersion::V0_3 {
             let mut of_routes = service.route_ports();
             of_routes.retain(|port| !target_ports.contains(port));
             target_ports.extend(of_routes);

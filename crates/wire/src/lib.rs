@@ -4,6 +4,7 @@
 //! Never here: rules of the domain (they are the model's), transport, I/O.
 
 pub mod backups;
+pub mod conditions;
 pub mod contacts;
 pub mod dispatch;
 pub mod error;
@@ -14,11 +15,11 @@ pub mod ingress;
 pub mod log_target;
 pub mod object;
 pub mod queue;
-pub mod releases;
 pub mod search;
 pub mod spec;
 pub mod time;
 pub mod usage;
+pub mod version;
 pub mod warnings;
 
 pub use error::{Code, Failure};

@@ -196,7 +196,12 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
     let node = task.node.and_then(|id| state.node(id));
     let text = |text: &Option<std::sync::Arc<str>>| text.as_deref().unwrap_or("").to_owned();
     let addresses: Vec<_> = state.addresses_of_task(task).map(network_address).collect();
+    let details = &task.status.details;
+    // The message of a task that has exited is for rollout gates, not for users.
+    let message = if details.exit_code.is_some() { String::new() } else { text(&details.message) };
+    let error = text(&details.error);
     pb::Task {
+        conditions: crate::conditions::to_pb(&details.conditions, &message, &error),
         id: task.id.to_string(),
         service_id: task.service.to_string(),
         service_name: service.map(|service| service.spec.name.clone()).unwrap_or_default(),
@@ -209,13 +214,8 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
         desired_state: task.desired.to_string(),
         observed_state: task.status.state.to_string(),
         observed_at_ms: task.status.at_ms,
-        // The message of a task that has exited is for rollout gates, not for users.
-        message: if task.status.details.exit_code.is_some() {
-            String::new()
-        } else {
-            text(&task.status.details.message)
-        },
-        error: text(&task.status.details.error),
+        message,
+        error,
         reason: task.reason.to_string(),
         exit_code: task.status.details.exit_code,
         oom: task.status.oom,
@@ -295,7 +295,8 @@ pub fn description_to_pb(description: &NodeDescription) -> pb::NodeDescription {
         boot: description.boot,
         capacity: Some(resources_to_pb(description.capacity)),
         labels: description
-            .told_labels()
+            .labels
+            .iter()
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect(),
         agent_version: description.agent_version.clone(),
@@ -331,6 +332,7 @@ pub fn description_from_pb(pb: pb::NodeDescription) -> Result<NodeDescription, D
     cluster_model::validate::labels("description.labels", pb.labels.iter())
         .map_err(|invalid| refuse(invalid.field, invalid.problem))?;
     Ok(NodeDescription {
+        worker: Default::default(),
         address: pb.address,
         mesh_port,
         os: pb.os,

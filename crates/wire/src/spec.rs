@@ -90,6 +90,7 @@ pub fn task_spec_from_pb(spec: pb::TaskSpec) -> Result<TaskSpec, DecodeError> {
         .enumerate()
         .map(|(place, port)| ports::from_pb(&format!("host_ports[{place}]"), port));
     Ok(TaskSpec {
+        min_version: None,
         container: container_from_pb(container)?,
         limits: resources_from_pb(spec.limits),
         reservations: resources_from_pb(spec.reservations),

@@ -129,6 +129,7 @@ fn records_of_tasks_read_and_write_as_ever() {
     let record = Record {
         created: true,
         ready: Some(false),
+        failure: None,
         doom: Some("the probe failed".into()),
         cut_off: true,
         passed_gate: false,

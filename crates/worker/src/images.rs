@@ -10,6 +10,7 @@ use std::time::Duration;
 use cluster_daemon::chain;
 use cluster_image::{Keep, Reference};
 use cluster_model::spec::ContainerSpec;
+use cluster_model::task::FailureReason;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::sync::watch;
 
@@ -96,6 +97,14 @@ pub fn reason(error: &cluster_image::Error) -> String {
 pub fn loaded_here(images: &dyn Images, container: &ContainerSpec) -> Option<String> {
     let loaded = images.stored()?.store.loaded(&container.image.parse().ok()?)?;
     Some(loaded.digest.to_string())
+}
+
+/// Classifies a failed pull. `here` is the digest that an archive brought to this node under the image's name.
+pub fn pull_failure(container: &ContainerSpec, here: Option<&String>) -> FailureReason {
+    match (container.options.image_digest.as_ref(), here) {
+        (Some(pinned), Some(here)) if pinned != here => FailureReason::ImageMismatch,
+        _ => FailureReason::PullFailed,
+    }
 }
 
 /// Why a task does not get its image: the cause first, as lists show only the beginning, and the image as the user

@@ -17,6 +17,7 @@ pub(crate) mod ports;
 pub mod record;
 pub mod roster;
 pub mod shared_networks;
+mod status;
 mod supervision;
 pub mod supervisor;
 

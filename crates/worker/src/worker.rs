@@ -95,7 +95,7 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
         ingress,
         node_metrics,
     } = setup;
-    let labels = description.told_labels().map(|(name, value)| (name.clone(), value.clone()));
+    let labels = description.labels.iter().map(|(name, value)| (name.clone(), value.clone()));
     let node = Arc::new(Node {
         id: tls.identity().node_id.clone(),
         name: member.name.clone(),
@@ -120,7 +120,12 @@ pub async fn start(setup: Setup, scope: &Scope) -> Result<Worker, Error> {
         volumes: shared.volumes.clone(),
         forwarding: shared.forwarding.clone(),
         logs: shared.logs.clone(),
-        scraping: Scraping::new(description.chosen_metrics_port()),
+        scraping: Scraping::new(
+            description
+                .worker
+                .metrics_port
+                .filter(|port| *port != cluster_model::scraping::WORKER_PORT),
+        ),
         session: shared.session.subscribe(),
         kept_images: Arc::default(),
         pulse: Arc::default(),

@@ -225,6 +225,7 @@ impl Program {
 
     fn description(&self, boot: u64) -> NodeDescription {
         NodeDescription {
+            worker: Default::default(),
             address: self.address.clone(),
             mesh_port: MESH_PORT,
             os: "linux".into(),

@@ -67,7 +67,7 @@ fn run(mut spec: ServiceSpec) {
         return;
     }
     let id = ServiceId(99);
-    let create = Command::CreateService { id, spec: Arc::new(spec), at_ms: NOW_MS };
+    let create = Command::create_service(id, Arc::new(spec), NOW_MS);
     let _ = forecast::forecast(&NODES, std::slice::from_ref(&create), NOW_MS, 1);
     let mut state = NODES.clone();
     if apply(&mut state, 100, &create).reply.is_err() {

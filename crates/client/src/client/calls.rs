@@ -1,23 +1,13 @@
-//! The calls that have one request, each with whether it writes and what earlier managers must not get.
+//! The calls that have one request, each marked as a read or a write.
 
 use cluster_pb::control::v1 as pb;
 use tonic::Streaming;
 
-use super::older::{self, Newer};
 use super::{AnyMessage, Attempt, CallKind, Client, Control};
 use crate::error::Error;
 
-macro_rules! newer {
-    ($request:ident) => {
-        Newer::default()
-    };
-    ($request:ident $of:path) => {
-        $of(&$request)
-    };
-}
-
 macro_rules! calls {
-    ($($kind:ident $name:ident: $request:ident -> $response:ty $(, unless older: $newer:path)?;)*) => {
+    ($($kind:ident $name:ident: $request:ident -> $response:ty;)*) => {
         impl Client {
             $(#[doc = concat!("Sends a [`", stringify!($request), "`](pb::", stringify!($request), ").")]
             pub async fn $name(&mut self, request: pb::$request) -> Result<$response, Error> {
@@ -28,17 +18,17 @@ macro_rules! calls {
                         Ok(response.map(|message: $response| Box::new(message) as AnyMessage))
                     })
                 }
-                let newer = newer!(request $($newer)?);
+                let requirement = cluster_pb::min_version(&request);
                 // Requests carry whole specs: on the heap, commands stay small.
-                Box::pin(self.call(CallKind::$kind, newer, request, send)).await
+                Box::pin(self.call(CallKind::$kind, requirement, request, send)).await
             })*
         }
     };
 }
 
 calls! {
-    Write create_service: CreateServiceRequest -> pb::CreateServiceResponse, unless older: older::in_create;
-    Write update_service: UpdateServiceRequest -> pb::UpdateServiceResponse, unless older: older::in_update;
+    Write create_service: CreateServiceRequest -> pb::CreateServiceResponse;
+    Write update_service: UpdateServiceRequest -> pb::UpdateServiceResponse;
     Write remove_service: RemoveServiceRequest -> pb::RemoveServiceResponse;
     Read list_queued_changes: ListQueuedChangesRequest -> pb::ListQueuedChangesResponse;
     Write withdraw_queued_changes: WithdrawQueuedChangesRequest -> pb::WithdrawQueuedChangesResponse;
@@ -57,10 +47,10 @@ calls! {
     Write roll_back_service: RollBackServiceRequest -> pb::RollBackServiceResponse;
     Write steer_rollout: SteerRolloutRequest -> pb::SteerRolloutResponse;
     Read list_revisions: ListRevisionsRequest -> pb::ListRevisionsResponse;
-    Write update_cluster: UpdateClusterRequest -> pb::UpdateClusterResponse, unless older: older::in_update_cluster;
+    Write update_cluster: UpdateClusterRequest -> pb::UpdateClusterResponse;
     Read explain: ExplainRequest -> pb::ExplainResponse;
-    Read forecast: ForecastRequest -> pb::ForecastResponse, unless older: older::in_forecast;
-    Read logs: LogsRequest -> Streaming<pb::LogsResponse>, unless older: older::in_logs;
+    Read forecast: ForecastRequest -> pb::ForecastResponse;
+    Read logs: LogsRequest -> Streaming<pb::LogsResponse>;
     Read list_managers: ListManagersRequest -> pb::ListManagersResponse;
     Write change_manager: ChangeManagerRequest -> pb::ChangeManagerResponse;
     Read save_snapshot: SaveSnapshotRequest -> Streaming<pb::SaveSnapshotResponse>;
@@ -91,15 +81,15 @@ calls! {
     Write update_ingress_settings: UpdateIngressSettingsRequest -> pb::UpdateIngressSettingsResponse;
     Write set_hook: SetHookRequest -> pb::SetHookResponse;
     Read list_volumes: ListVolumesRequest -> pb::ListVolumesResponse;
-    Write create_volume: CreateVolumeRequest -> pb::CreateVolumeResponse, unless older: older::in_create_volume;
-    Write update_volume: UpdateVolumeRequest -> pb::UpdateVolumeResponse, unless older: older::in_update_volume;
+    Write create_volume: CreateVolumeRequest -> pb::CreateVolumeResponse;
+    Write update_volume: UpdateVolumeRequest -> pb::UpdateVolumeResponse;
     Write remove_volume: RemoveVolumeRequest -> pb::RemoveVolumeResponse;
     Write move_volume: MoveVolumeRequest -> pb::MoveVolumeResponse;
     Write reset_volume: ResetVolumeRequest -> pb::ResetVolumeResponse;
     Write finish_volume: FinishVolumeRequest -> pb::FinishVolumeResponse;
     Write back_up_volume: BackUpVolumeRequest -> pb::BackUpVolumeResponse;
     Read list_backups: ListBackupsRequest -> pb::ListBackupsResponse;
-    Write restore_volume: RestoreVolumeRequest -> pb::RestoreVolumeResponse, unless older: older::in_restore_volume;
+    Write restore_volume: RestoreVolumeRequest -> pb::RestoreVolumeResponse;
     Write cancel_restore: CancelRestoreRequest -> pb::CancelRestoreResponse;
     Write remove_set_aside: RemoveSetAsideRequest -> pb::RemoveSetAsideResponse;
     Write take_over_volume: TakeOverVolumeRequest -> pb::TakeOverVolumeResponse;
@@ -111,7 +101,7 @@ calls! {
     Write update_scraping: UpdateScrapingRequest -> pb::UpdateScrapingResponse;
     Read list_warnings: ListWarningsRequest -> pb::ListWarningsResponse;
     Read list_alerts: ListAlertsRequest -> pb::ListAlertsResponse;
-    Write create_alert_target: CreateAlertTargetRequest -> pb::CreateAlertTargetResponse, unless older: older::in_create_alert_target;
+    Write create_alert_target: CreateAlertTargetRequest -> pb::CreateAlertTargetResponse;
     Write remove_alert_target: RemoveAlertTargetRequest -> pb::RemoveAlertTargetResponse;
     Write test_alert_target: TestAlertTargetRequest -> pb::TestAlertTargetResponse;
     Write update_mail_settings: UpdateMailSettingsRequest -> pb::UpdateMailSettingsResponse;

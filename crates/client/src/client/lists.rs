@@ -1,14 +1,12 @@
 //! Lists that managers return page by page.
 
+use cluster_model::ClusterVersion;
 use cluster_pb::control::v1::{
     GetDataSettingsRequest, ListNodesRequest, ListQueuedChangesRequest, ListRoutesRequest,
     ListRoutesResponse, ListServicesRequest, ListTasksRequest, QueuedChange,
 };
 use cluster_pb::types::v1::{Node, Service, Task};
 use cluster_wire::Code;
-use cluster_wire::releases::{
-    KNOWS_ROUTES, LISTS_WARNINGS, PROTECTS_VOLUMES, QUEUES_CHANGES, SERVES_DOCKER,
-};
 
 use super::Client;
 use crate::error::Error;
@@ -38,29 +36,33 @@ impl Client {
         }
     }
 
+    fn may_support(&self, version: ClusterVersion) -> bool {
+        self.manager_version.is_none_or(|manager| manager >= version)
+    }
+
     /// False if the manager in use has responded as one before 0.3.0, which knows neither dependencies nor roles.
     pub fn queues_changes(&self) -> bool {
-        self.understands.is_none_or(|level| level >= QUEUES_CHANGES)
+        self.may_support(ClusterVersion::V0_3)
     }
 
     /// False if the manager in use has responded as one of a release without routes.
     pub fn knows_routes(&self) -> bool {
-        self.understands.is_none_or(|level| level >= KNOWS_ROUTES)
+        self.may_support(ClusterVersion::V0_3)
     }
 
     /// False if the manager in use has responded as one of a release without second copies, snapshots and backups.
     pub fn protects_volumes(&self) -> bool {
-        self.understands.is_none_or(|level| level >= PROTECTS_VOLUMES)
+        self.may_support(ClusterVersion::V0_3)
     }
 
     /// False if the manager in use has responded as one of a release without `ListWarnings`.
     pub fn lists_warnings(&self) -> bool {
-        self.understands.is_none_or(|level| level >= LISTS_WARNINGS)
+        self.may_support(ClusterVersion::V0_4)
     }
 
     /// False if the manager in use has responded as one of a release without Docker's API.
     pub fn serves_docker(&self) -> bool {
-        self.understands.is_none_or(|level| level >= SERVES_DOCKER)
+        self.may_support(ClusterVersion::V0_3)
     }
 
     /// For commands that would otherwise ask a user to agree to what such managers cannot do.

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use cluster_model::task::StatusReason;
 use cluster_pb::types::v1 as pb;
-use cluster_wire::dispatch::NOTHING_LISTENS;
+use cluster_wire::conditions;
 
 use super::{EXHAUSTED, Line};
 
@@ -208,7 +209,7 @@ fn reason(task: &pb::Task) -> String {
 
 /// Its image did not come, and the worker asks a few times. Otherwise it says how far it is.
 fn tries_again(task: &pb::Task) -> bool {
-    let is_progress = ["looking for", "pulling"].iter().any(|word| task.message.starts_with(word));
+    let is_progress = conditions::of_task(task).reason == Some(StatusReason::Pulling);
     task.observed_state == "preparing" && !task.message.is_empty() && !is_progress
 }
 
@@ -232,7 +233,7 @@ fn place(task: &pb::Task) -> String {
 
 /// As workers say it of a program without a health check.
 fn awaits_listener(task: &pb::Task) -> bool {
-    !task.ready && task.message.starts_with(NOTHING_LISTENS)
+    !task.ready && conditions::of_task(task).reason == Some(StatusReason::NotListening)
 }
 
 pub fn joined(parts: [&str; 2]) -> String {

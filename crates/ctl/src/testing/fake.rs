@@ -14,7 +14,7 @@ use cluster_pb::control::v1::control_server::{Control, ControlServer};
 use cluster_pb::control::v1::exec_request::Item as ToTask;
 use cluster_pb::control::v1::exec_response::Item as FromTask;
 use cluster_pb::types::v1 as types;
-use cluster_wire::{Code, Failure, releases, time};
+use cluster_wire::{Code, Failure, time, version};
 use futures::{Stream, StreamExt, stream};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -39,7 +39,7 @@ pub struct Script {
     /// Do not say how much is understood.
     pub is_of_first_release: bool,
     /// Say this instead of what this release understands.
-    pub understands: Option<u32>,
+    pub understands: Option<cluster_model::ClusterVersion>,
     /// The cluster's time; none: nothing is said of it.
     pub time_ms: Option<u64>,
     pub service: pb::GetServiceResponse,
@@ -183,8 +183,9 @@ impl Fake {
                     answer.metadata_mut().insert(time::KEY, now_ms.into());
                 }
                 if !script.is_of_first_release {
-                    let level = script.understands.unwrap_or(releases::own());
-                    answer.metadata_mut().insert(releases::KEY, level.into());
+                    let level =
+                        script.understands.unwrap_or(cluster_model::ClusterVersion::CURRENT);
+                    answer.metadata_mut().insert(version::HEADER, u32::from(level).into());
                 }
                 return Ok(answer);
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use cluster_model::task::UNHEALTHY;
+use cluster_model::task::StatusReason;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_pb::types::v1::{
     ContainerOptions, ContainerSpec, Node, PortSpec, Service, Task, TaskSpec, port_spec,
@@ -13,10 +13,6 @@ use crate::ids;
 use crate::mirror::Objects;
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// What a worker's message begins with when a readiness check fails.
-const NOT_READY: &str = "not ready: ";
-/// And what it ends with before the first such check.
-const NOT_KNOWN: &str = "is not known yet";
 
 /// A copy that was read after a service's removal has its tasks, but not their specs.
 static UNKNOWN: LazyLock<(TaskSpec, ContainerSpec, ContainerOptions)> =
@@ -128,14 +124,14 @@ impl<'a> Container<'a> {
     }
 
     pub fn health(&self) -> Option<Health> {
-        let Task { message, observed_state, ready, .. } = self.task;
+        let Task { observed_state, ready, .. } = self.task;
         let has_check = self.task_spec.health.as_ref().is_some_and(|checks| {
             checks.startup.is_some() || checks.liveness.is_some() || checks.readiness.is_some()
         });
         let ignores_image = self.task_spec.health.as_ref().is_some_and(|it| it.ignore_image);
         let has_check = has_check || !ignores_image && self.image().has_health_check;
-        let fails = message.starts_with(UNHEALTHY)
-            || (message.starts_with(NOT_READY) && !message.ends_with(NOT_KNOWN));
+        let reason = cluster_wire::conditions::of_task(self.task).reason;
+        let fails = matches!(reason, Some(StatusReason::Unhealthy | StatusReason::NotReady));
         match observed_state.as_str() {
             "starting" => Some(Health::Starting),
             "running" if fails => Some(Health::Unhealthy),

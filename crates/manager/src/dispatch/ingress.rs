@@ -147,6 +147,7 @@ impl Parts {
 mod tests {
     use cluster_model::cluster::Secret;
     use cluster_model::command::ServiceChange;
+    use cluster_model::command::ServiceWrite;
     use cluster_model::ingress::Routing;
     use cluster_model::ingress::certificates::{CertificateChange, Source};
     use cluster_model::{Command, apply, testing};
@@ -165,19 +166,20 @@ mod tests {
             ca_generation: 0,
         });
         let upload = CertificateChange::Upload { host: "*.shop.test".into(), certificate };
-        let create = |id, name: &str| Command::WriteRoutedService {
-            service: ServiceChange::Create {
-                id: ServiceId(id),
-                spec: testing::service(name, 0).into(),
-            },
-            routing: Routing {
-                routes: vec![Route::new(&format!("{name}.shop.test"))],
-                scaling: None,
-            },
-            volumes: Vec::new(),
-            contents: Vec::new(),
-            after: Vec::new(),
-            at_ms: 1,
+        let create = |id, name: &str| {
+            Command::from(ServiceWrite {
+                routing: Some(Routing {
+                    routes: vec![Route::new(&format!("{name}.shop.test"))],
+                    scaling: None,
+                }),
+                ..ServiceWrite::new(
+                    ServiceChange::Create {
+                        id: ServiceId(id),
+                        spec: testing::service(name, 0).into(),
+                    },
+                    1,
+                )
+            })
         };
         let remove = |id| Command::RemoveService { id: ServiceId(id), at_ms: 2, version: None };
         let steps = [

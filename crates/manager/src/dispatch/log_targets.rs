@@ -138,7 +138,7 @@ mod tests {
             keep_failed: 1,
         });
         let (parent, child, at_ms) = (ServiceId(1), ServiceId(2), 7 * 60_000);
-        let create = Command::CreateService { id: parent, spec: Arc::new(spec), at_ms: 1 };
+        let create = Command::create_service(parent, Arc::new(spec), 1);
         apply(&mut state, 1, &create).reply.unwrap();
         let changes = vec![Change::Launch { parent, child, scheduled_at_ms: at_ms }];
         apply(&mut state, 2, &Command::Plan { at_ms, changes }).reply.unwrap();

@@ -170,9 +170,15 @@ fn node_entry(state: &State, id: NodeId) -> Option<pb::NetworkNode> {
     (!blocks.is_empty()).then(|| pb::NetworkNode {
         node_id: id.to_string(),
         address: node.description.address.clone(),
-        mtu: node.description.mtu().unwrap_or_default(),
+        mtu: node.description.worker.mtu.unwrap_or_default(),
         blocks,
-        public_key: node.description.encryption().map(|it| it.public_key).unwrap_or_default(),
+        public_key: node
+            .description
+            .worker
+            .encryption
+            .as_ref()
+            .map(|it| it.public_key.clone())
+            .unwrap_or_default(),
     })
 }
 

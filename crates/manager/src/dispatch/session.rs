@@ -20,7 +20,10 @@ mod receipts;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_model::understanding::{Encryption, KNOWS_MONITORING};
+use cluster_model::ClusterVersion;
+use cluster_model::node::Encryption;
+use cluster_model::node::WorkerCapabilities;
+use cluster_model::scraping::WORKER_PORT;
 use cluster_model::{Node, NodeDescription, NodeId, State, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::worker_message::Item as In;
@@ -99,7 +102,7 @@ pub async fn run(
 #[derive(Clone, Copy, Debug)]
 struct Abilities {
     /// Of specs.
-    understands: u32,
+    understands: ClusterVersion,
     /// Its tasks share networks with those of other nodes.
     has_router: bool,
 }
@@ -120,11 +123,6 @@ async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Fail
             let description =
                 hello.description.ok_or_else(|| refuse("field `hello.description`: is missing"))?;
             let mut description = object::description_from_pb(description)?;
-            description.set_understands(hello.understands);
-            description.set_mtu(hello.mtu);
-            description.set_metrics_port(hello.metrics_port.and_then(|port| port.try_into().ok()));
-            description.set_volume_room(hello.volume_room_bytes);
-            description.set_lacks_btrfs(hello.lacks_btrfs);
             let encryption = hello.encryption.map(|given| {
                 let pb::Encryption { public_key, by_kernel } = given;
                 Encryption { public_key, by_kernel }
@@ -137,14 +135,22 @@ async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Fail
                     "field `hello.encryption.public_key`: is not 64 hexadecimal digits",
                 ));
             }
-            description.set_encryption(encryption.as_ref());
+            let metrics_port = hello.metrics_port.and_then(|port| port.try_into().ok());
+            description.worker = WorkerCapabilities {
+                version: hello.understands.into(),
+                mtu: Some(hello.mtu).filter(|mtu| *mtu > 0),
+                volume_capacity_bytes: Some(hello.volume_room_bytes).filter(|bytes| *bytes > 0),
+                metrics_port: metrics_port.filter(|port| *port != WORKER_PORT),
+                encryption,
+                lacks_btrfs: hello.lacks_btrfs,
+            };
             Ok(Hello {
                 description,
                 held: hello.held,
                 knows: Knows {
                     image_requests: hello.knows_image_requests,
                     exec: hello.knows_exec,
-                    search: hello.understands >= KNOWS_MONITORING,
+                    search: ClusterVersion::from(hello.understands) >= ClusterVersion::V0_3,
                 },
             })
         }
@@ -164,8 +170,8 @@ async fn serve(
     let Hello { description, held, knows } = hello;
     let who = Who { node, boot: description.boot };
     let abilities = Abilities {
-        understands: description.understands(),
-        has_router: description.mtu().is_some(),
+        understands: description.worker.version,
+        has_router: description.worker.mtu.is_some(),
     };
     let session = mint();
     let (mailbox, requests) = dispatch.sessions.open(node, session, who.boot, knows);

@@ -9,7 +9,7 @@ mod reports;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster_model::understanding::KNOWS_VOLUMES;
+use cluster_model::ClusterVersion;
 use cluster_model::volume::moving::{Copied, Sending};
 use cluster_model::volume::protection::Form;
 use cluster_model::volume::{Part, PartCopy, PartName, Volume};
@@ -160,7 +160,7 @@ fn sizes(state: &State, node: NodeId, volumes: &NodeVolumes) -> Vec<pb::SizedPar
 fn send(state: &State, sending: &Sending<'_>) -> Option<pb::SendPart> {
     let transfer = sending.transfer;
     let to = state.node(transfer.to)?;
-    if to.description.understands() < KNOWS_VOLUMES {
+    if !to.supports(ClusterVersion::V0_2) {
         return None;
     }
     let (volume, kept) = (sending.of, sending.part);

@@ -1,4 +1,4 @@
-//! Lets events begin once all managers can write them, and records those that no command causes.
+//! Starts the event history, and records the events that no command causes.
 
 use std::time::Duration;
 
@@ -24,8 +24,7 @@ async fn look(context: &Context, term: u64) -> Result<(), cluster_wire::Failure>
     let at_ms = context.clock.now_ms();
     let begin = Command::ChangeMonitoring { change: MonitoringChange::BeginEvents, at_ms };
     let state = context.raft.view().state;
-    // Nobody asked for it, so it must not shut out an older manager that is away.
-    if state.cluster().is_some() && state.events().is_none() && context.raft.all_said(begin.set()) {
+    if state.cluster().is_some() && state.events().is_none() {
         context.propose(begin).await?;
     }
     let state = context.raft.view().state;

@@ -1,4 +1,4 @@
-//! Makes the network that services share which name none, once all managers know networks.
+//! Makes the network that services share which name none.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -9,7 +9,6 @@ use cluster_model::{Command, NetworkId, State};
 use crate::context::Context;
 use crate::ids::mint;
 
-/// How often it is tried while managers of older releases are in the group.
 const RETRY: Duration = Duration::from_secs(2);
 /// Where addresses of tasks may come from: private ones that few machines and VPNs use, and Docker does not.
 const POOLS: [&str; 3] = ["10.192.0.0/10", "10.128.0.0/10", "100.64.0.0/10"];
@@ -30,11 +29,9 @@ pub async fn run(context: Context) -> anyhow::Result<()> {
                 pool: pool(&state, &own_routes()),
                 at_ms: context.clock.now_ms(),
             };
-            if command.set() <= context.raft.common_commands() {
-                match context.propose(command).await {
-                    Ok(_) => tracing::info!("tasks share a network from now on"),
-                    Err(failure) => tracing::debug!(reason = %failure, "no network yet"),
-                }
+            match context.propose(command).await {
+                Ok(_) => tracing::info!("tasks share a network from now on"),
+                Err(failure) => tracing::debug!(reason = %failure, "no network yet"),
             }
         }
         tokio::time::sleep(RETRY).await;

@@ -246,9 +246,6 @@ fn draw_tickets(changes: &mut [Change]) {
 }
 
 async fn propose(context: &Context, mut changes: Vec<Change>) -> PassResult {
-    // During an upgrade what only newer managers understand waits; the rest of the plan does not.
-    let common = context.raft.common_commands();
-    changes.retain(|change| change.set() <= common);
     draw_tickets(&mut changes);
     if changes.is_empty() {
         return PassResult::Nothing;

@@ -111,7 +111,7 @@ pub fn as_leader(context: &Context) -> Option<pb::ListManagersResponse> {
         of_membership(&managers).iter().chain(&of_leader).map(|it| it.text.clone()).collect();
     let may_fail = u32::try_from(rules::may_fail(&seats)).unwrap_or(u32::MAX);
     sort(&mut managers);
-    let common_command_set = u32::from(context.raft.common_commands());
+    let common_command_set = context.raft.common_version().map_or(0, u32::from);
     Some(pb::ListManagersResponse {
         managers,
         from_leader: true,

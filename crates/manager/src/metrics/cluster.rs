@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use cluster_daemon::metrics::Exposition;
+use cluster_model::task::PendingReason;
 use cluster_model::{Desired, Node, NodeState, RolloutState, Service, State, Task};
-use cluster_planner::Wait;
 use cluster_wire::object;
 use cluster_wire::usage::cores;
 
@@ -21,9 +21,9 @@ pub fn render(state: &State, measured: &Measured) -> String {
         add_tasks(&mut text, state, service);
         add_sum(&mut text, state, service, measured);
     }
-    let mut waiting = BTreeMap::from(Wait::ALL.map(|wait| (wait, 0.0)));
+    let mut waiting = BTreeMap::from(PendingReason::ALL.map(|wait| (wait, 0.0)));
     for task in state.unassigned_tasks().filter(|task| task.fills_slot()) {
-        *waiting.entry(Wait::of(task)).or_default() += 1.0;
+        *waiting.entry(task.pending_reason()).or_default() += 1.0;
     }
     waiting.iter().for_each(|(wait, count)| text.add(metrics::WAITING, &[wait.as_str()], *count));
     state.nodes().for_each(|node| add_node(&mut text, state, node, measured));

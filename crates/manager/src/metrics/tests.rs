@@ -35,7 +35,7 @@ impl Fixture {
             .apply(&Command::ChangeMonitoring { change: MonitoringChange::BeginEvents, at_ms: 1 });
         fixture.apply(&Command::RegisterNode { id: NODE, name: "w1".into(), at_ms: 1 });
         fixture.apply(&Command::NodeReady { id: NODE, description, at_ms: 1 });
-        fixture.apply(&Command::CreateService { id: ServiceId(7), spec: Arc::new(spec), at_ms: 1 });
+        fixture.apply(&Command::create_service(ServiceId(7), Arc::new(spec), 1));
         fixture.advance(1);
         fixture
     }
@@ -66,7 +66,9 @@ impl Fixture {
             error: Some(error.into()),
             ..StatusReport::new(task.id, state, self.now_ms)
         };
-        self.apply(&Command::RecordStatus { reports: vec![(NODE, report)] });
+        self.apply(&Command::RecordStatus {
+            reports: vec![(NODE, cluster_model::testing::with_conditions(report))],
+        });
         self.advance(0);
         self.advance(60);
     }

@@ -31,11 +31,13 @@ impl Target {
 pub fn workers(state: &State) -> Vec<Target> {
     let targets = state.nodes().filter_map(|node| {
         let description = &node.description;
-        let address =
-            SocketAddr::new(description.address.parse().ok()?, description.metrics_port()?);
+        let address = SocketAddr::new(
+            description.address.parse().ok()?,
+            description.worker.effective_metrics_port()?,
+        );
         let mut target = Target::new(state, node.id, &node.name, address);
         target.labels.insert("node".to_owned(), node.name.clone());
-        for (name, value) in description.told_labels().chain(&node.spec.labels) {
+        for (name, value) in description.labels.iter().chain(&node.spec.labels) {
             let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
             target.labels.insert(format!("__meta_cluster_node_label_{name}"), value.clone());
         }
@@ -57,7 +59,7 @@ pub fn managers(state: &State) -> Vec<Target> {
 
 #[cfg(test)]
 mod tests {
-    use cluster_model::understanding::KNOWS_MONITORING;
+    use cluster_model::ClusterVersion;
     use cluster_model::{Command, NodeDescription, apply};
     use serde_json::json;
 
@@ -67,17 +69,17 @@ mod tests {
     fn workers_that_serve_metrics_are_listed_at_their_ports() {
         let mut state = State::default();
         let nodes = [
-            ("fd00::1", KNOWS_MONITORING, Some(7204)),
-            ("10.0.0.2", KNOWS_MONITORING, None),
-            ("10.0.0.3", KNOWS_MONITORING, Some(0)),
-            ("10.0.0.4", KNOWS_MONITORING - 1, None),
+            ("fd00::1", ClusterVersion::V0_3, Some(7204)),
+            ("10.0.0.2", ClusterVersion::V0_3, None),
+            ("10.0.0.3", ClusterVersion::V0_3, Some(0)),
+            ("10.0.0.4", ClusterVersion::V0_2, None),
         ];
         for (number, (address, understands, port)) in (1..).zip(nodes) {
             let labels = [("disk.kind".to_owned(), "ssd".to_owned())].into();
             let mut description =
                 Box::new(NodeDescription { address: address.into(), labels, ..Default::default() });
-            description.set_understands(understands);
-            description.set_metrics_port(port);
+            description.worker.version = understands;
+            description.worker.metrics_port = port;
             let (id, name) = (NodeId(number), format!("w{number}"));
             apply(&mut state, 2 * number, &Command::RegisterNode { id, name, at_ms: 1 });
             apply(&mut state, 2 * number + 1, &Command::NodeReady { id, description, at_ms: 1 });

@@ -5,13 +5,14 @@
 use std::task;
 
 use cluster_raft::RaftNode;
-use cluster_wire::{contacts, releases, time};
+use cluster_wire::{contacts, time, version};
 use futures::future::{BoxFuture, Either, FutureExt as _};
 use http::{HeaderValue, Request, Response};
 use tower::{Layer, Service};
 
 use crate::access::USERS;
 use crate::clock::ClusterClock;
+use cluster_model::ClusterVersion;
 
 /// Runs after the access check, so strangers learn nothing.
 #[derive(Clone)]
@@ -74,7 +75,9 @@ where
             if let Some(managers) = managers(&raft) {
                 response.headers_mut().insert(contacts::KEY, managers);
             }
-            response.headers_mut().insert(releases::KEY, releases::own().into());
+            response
+                .headers_mut()
+                .insert(version::HEADER, u32::from(ClusterVersion::CURRENT).into());
             response.headers_mut().insert(time::KEY, clock.now_ms().into());
             Ok(response)
         });

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cluster_model::spec::RestartCondition;
-use cluster_model::task::UNHEALTHY;
+use cluster_model::task::FailureReason;
 use cluster_model::{Observed, Reason, Service, Task};
 use cluster_pb::control::v1::Failures;
 
@@ -62,12 +62,12 @@ impl Cause {
         [Self::OutOfMemory, Self::Unhealthy, Self::NodeLost, Self::StartFailed, Self::Exited];
 
     pub fn from_task(task: &Task) -> Self {
-        let details = &task.status.details;
-        let mut texts = details.error.iter().chain(&details.message);
+        let is_unhealthy =
+            task.is_unhealthy() || task.conditions().failure == Some(FailureReason::Unhealthy);
         match task.status.state {
             _ if task.status.oom => Self::OutOfMemory,
             Observed::Lost => Self::NodeLost,
-            _ if texts.any(|text| text.starts_with(UNHEALTHY)) => Self::Unhealthy,
+            _ if is_unhealthy => Self::Unhealthy,
             Observed::Rejected => Self::StartFailed,
             _ if task.failed_to_listen() => Self::StartFailed,
             _ => Self::Exited,
@@ -89,7 +89,7 @@ impl Cause {
 fn cause(task: &Task) -> String {
     match (Cause::from_task(task), task.status.details.exit_code) {
         (Cause::OutOfMemory, _) => "out of memory".to_owned(),
-        (Cause::Unhealthy, _) => UNHEALTHY.to_owned(),
+        (Cause::Unhealthy, _) => "unhealthy".to_owned(),
         (Cause::NodeLost, _) => "node lost".to_owned(),
         (Cause::StartFailed, _) => "could not start".to_owned(),
         (Cause::Exited, Some(code)) => format!("exit code {code}"),

@@ -29,7 +29,7 @@ fn state() -> State {
         write(&mut state, Command::NodeReady { id, description, at_ms: 1 });
     }
     let spec = Arc::new(service("web", 4));
-    write(&mut state, Command::CreateService { id: WEB, spec, at_ms: 1 });
+    write(&mut state, Command::create_service(WEB, spec, 1));
     let changes = cluster_planner::plan(&state, Scope::All, 2, &mut Ids::new(1)).changes;
     write(&mut state, Command::Plan { at_ms: 2, changes });
     let runs = |task: &Task| (task.node.unwrap(), StatusReport::new(task.id, Observed::Running, 3));

@@ -1,6 +1,5 @@
 //! Log targets: what is refused, what workers receive, and what users see of their reports.
 
-use cluster_model::understanding::KNOWS_COPIES;
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::CreateLogTargetRequest as Create;
 use cluster_pb::dispatcher::v1 as pb;
@@ -9,6 +8,7 @@ use cluster_pb::types::v1::FileKind;
 use cluster_wire::Code;
 
 use crate::harness::{Cluster, eventually, refusal};
+use cluster_model::ClusterVersion;
 
 const SECRET: i32 = FileKind::Secret as i32;
 
@@ -126,7 +126,7 @@ async fn any_manager_adds_up_the_reports_of_all_workers_and_names_older_ones() {
         sessions.push(session);
     }
     let mut older = cluster.worker("older").await;
-    older.understands = KNOWS_COPIES;
+    older.understands = ClusterVersion::V0_2;
     let older = older.ready(&cluster.managers[0]).await;
     assert!(older.heard.log_orders.is_empty());
     let shown = eventually("both reports", async || {

@@ -1,6 +1,5 @@
 //! Lines from workers to readers.
 
-use cluster_model::understanding::KNOWS_MONITORING;
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::dispatcher::v1 as pb;
@@ -8,6 +7,7 @@ use cluster_wire::Code;
 use tonic::Streaming;
 
 use crate::harness::{Cluster, Session, eventually, hang_timeout, refusal};
+use cluster_model::ClusterVersion;
 
 fn lines(request: &pb::LogRequest, texts: &[(u64, &str)]) -> pb::PublishLogsRequest {
     let line = |(unix_nanos, text): &(u64, &str)| pb::LogLine {
@@ -141,7 +141,7 @@ async fn a_worker_that_does_not_answer_is_named() {
 async fn a_worker_that_cannot_search_is_named_and_not_asked() {
     let cluster = Cluster::of(3).await;
     let mut worker = cluster.worker("worker-1").await;
-    worker.understands = KNOWS_MONITORING - 1;
+    worker.understands = ClusterVersion::V0_2;
     let mut session = worker.ready(&cluster.managers[0]).await;
     cluster.service("web", 1, 0).await;
     session.run(1).await;

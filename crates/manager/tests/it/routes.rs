@@ -1,6 +1,5 @@
 //! Routes between users, managers and workers.
 
-use cluster_model::understanding::KNOWS_VOLUMES;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::worker_message::Item;
 use cluster_pb::dispatcher::v1::{CallHookRequest, IngressStatus, Load, TaskReport};
@@ -8,6 +7,7 @@ use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 
 use crate::harness::{Cluster, eventually, refusal, spec};
+use cluster_model::ClusterVersion;
 
 /// The service `web`, with routes in clear.
 async fn create(cluster: &Cluster, hosts: &[&str], scaling: Option<types::Scaling>) -> String {
@@ -138,7 +138,7 @@ async fn a_host_name_finds_its_routes() {
 async fn only_the_workers_that_serve_routes_receive_them() {
     let cluster = Cluster::new().await;
     let mut older = cluster.worker("older").await;
-    older.understands = KNOWS_VOLUMES;
+    older.understands = ClusterVersion::V0_2;
     let mut older = older.ready(&cluster.managers[0]).await;
     let id = create(&cluster, &["a.example"], None).await;
     let task = older.run(1).await.remove(0);

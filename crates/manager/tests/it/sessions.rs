@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use cluster_model::ClusterVersion;
 use cluster_model::TaskId;
-use cluster_model::understanding::UNDERSTANDS;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
@@ -174,7 +174,7 @@ async fn a_task_is_withdrawn_when_every_worker_has_said_so() {
 async fn a_task_waits_for_a_worker_that_understands_its_spec() {
     let cluster = Cluster::new().await;
     let mut older = cluster.worker("older").await;
-    older.understands = 0;
+    older.understands = ClusterVersion::V0_1;
     let mut session = older.ready(&cluster.managers[0]).await;
     let mut confined = spec("confined", 1, 0);
     let options = types::ContainerOptions { cap_drop: vec!["ALL".into()], ..Default::default() };
@@ -192,7 +192,7 @@ async fn a_task_waits_for_a_worker_that_understands_its_spec() {
     let plain = cluster.service("plain", 1, 0).await;
     session.until("an assignment", |known| !known.assignments.is_empty()).await;
     assert!(session.heard.assignments.values().all(|task| task.service_id == plain));
-    older.understands = UNDERSTANDS;
+    older.understands = ClusterVersion::CURRENT;
     let mut session = older.ready(&cluster.managers[0]).await;
     let running = |known: &Known| {
         let mut tasks = known.assignments.values();

@@ -1,6 +1,8 @@
 //! The snapshots that clients of each release receive.
 
+use cluster_model::ClusterVersion;
 use cluster_model::State;
+use cluster_model::testing::oldest_reader;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::save_snapshot_response::Part;
 
@@ -24,10 +26,12 @@ async fn older_clients_get_a_format_of_0_2_or_else_the_whole_state() {
     cluster.service("web", 1, 0).await;
     eventually("events", async || save(&cluster, true).await.events().map(|_| ())).await;
     let reduced = save(&cluster, false).await;
-    assert!(reduced.format() <= 4, "format {}", reduced.format());
+    assert_eq!(oldest_reader(&reduced), ClusterVersion::V0_2);
     assert_eq!(reduced.services().count(), 1);
 
     cluster.control(0).get_route_ca(pb::GetRouteCaRequest {}).await.unwrap();
     let whole = save(&cluster, false).await;
     assert!(whole.certificates().ca().is_some() && whole.events().is_some());
+    assert_eq!(whole.version(), ClusterVersion::V0_3, "a client of 0.3.0 can inspect it");
+    assert_eq!(save(&cluster, true).await.version(), ClusterVersion::CURRENT);
 }

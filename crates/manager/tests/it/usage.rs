@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster_model::understanding::KNOWS_MONITORING;
+use cluster_model::ClusterVersion;
 use cluster_model::{ServiceId, TaskId};
 use cluster_pb::control::v1::{
     DiskSpace, GetUsageRequest, GetUsageResponse, InUse, ListWarningsRequest,
@@ -102,7 +102,7 @@ async fn sums_come_from_all_managers_count_once_and_outlast_a_hung_manager() {
 async fn tasks_are_asked_for_only_by_who_watches_them_and_older_workers_are_named() {
     let cluster = Cluster::new().await;
     let (new, mut old) = (cluster.worker("new").await, cluster.worker("old").await);
-    old.understands = KNOWS_MONITORING - 1;
+    old.understands = ClusterVersion::V0_2;
     let mut session = new.ready(&cluster.managers[0]).await;
     cluster.service("web", 1, 0).await;
     let task: TaskId = session.run(1).await[0].parse().unwrap();

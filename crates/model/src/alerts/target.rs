@@ -101,15 +101,6 @@ impl TargetSpec {
         !matches!(self.destination, Destination::Alive { .. })
     }
 
-    /// Whether managers before 0.4.0 would refuse or ignore a part of it.
-    pub(crate) fn needs_0_4(&self) -> bool {
-        self.header_secret.is_some()
-            || matches!(
-                self.destination,
-                Destination::Webhook { format: Format::Teams | Format::Text, .. }
-            )
-    }
-
     pub fn check(&self) -> Result<(), Invalid> {
         let refuse = |field: &str, problem: String| Err(Invalid { field: field.into(), problem });
         match &self.destination {

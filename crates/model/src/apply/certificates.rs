@@ -12,7 +12,6 @@ use crate::ingress::certificates::{
     IssuanceStep, Issuers, Source, UPLOADS_MAX,
 };
 use crate::ingress::{ROUTES_MAX, Tls};
-use crate::named::Named;
 use crate::validate::{self, Invalid};
 
 const ACCOUNTS_MAX: usize = 4;
@@ -98,7 +97,7 @@ impl Step<'_> {
     fn upload(&mut self, host: &str, certificate: Option<&Certificate>) -> Result<(), Refusal> {
         validate::host("host", host).map_err(Refusal::Invalid)?;
         let uploaded = &self.state.certificates().uploaded;
-        let before = uploaded.get(host).map(|known| &known.0);
+        let before = uploaded.get(host).map(Arc::as_ref);
         if before == certificate {
             return Ok(());
         }
@@ -107,7 +106,7 @@ impl Step<'_> {
             return Err(Refusal::Invalid(Invalid { field: "host".into(), problem }));
         }
         self.state.edit_certificates(|all| match certificate {
-            Some(new) => all.uploaded.insert(host.to_owned(), Arc::new(Named(new.clone()))),
+            Some(new) => all.uploaded.insert(host.to_owned(), Arc::new(new.clone())),
             None => all.uploaded.remove(host),
         });
         self.state.tables.endpoints_version = self.index;
@@ -230,7 +229,7 @@ impl Step<'_> {
 
     fn write_issuance(&mut self, host: &str, issuance: Issuance) {
         let is_empty = issuance.certificate.is_none() && !issuance.has_attempt();
-        let stored = Arc::new(Named(Issuance { version: self.index, ..issuance }));
+        let stored = Arc::new(Issuance { version: self.index, ..issuance });
         self.state.edit_certificates(|all| match is_empty {
             true => all.issuances.remove(host),
             false => all.issuances.insert(host.to_owned(), stored),
@@ -240,7 +239,7 @@ impl Step<'_> {
     fn set_challenge(&mut self, host: &str, challenge: Option<&Challenge>) {
         if self.state.certificates().challenge(host) != challenge {
             self.state.edit_certificates(|all| match challenge {
-                Some(new) => all.challenges.insert(host.to_owned(), Named(new.clone())),
+                Some(new) => all.challenges.insert(host.to_owned(), new.clone()),
                 None => all.challenges.remove(host),
             });
             self.state.tables.endpoints_version = self.index;
@@ -248,6 +247,6 @@ impl Step<'_> {
     }
 
     fn edit_issuers(&mut self, edit: impl FnOnce(&mut Issuers)) {
-        self.state.edit_certificates(|all| edit(Arc::make_mut(&mut all.issuers.0)));
+        self.state.edit_certificates(|all| edit(Arc::make_mut(&mut all.issuers)));
     }
 }

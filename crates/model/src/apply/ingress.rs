@@ -7,7 +7,6 @@ use crate::command::{NewContent, NewVolume, Refusal, Reply, ServiceChange};
 use crate::event::{Happened, Kind};
 use crate::id::{NodeId, ServiceId};
 use crate::ingress::{self, IngressChange, ROUTES_MAX, Route, Routed, Routing};
-use crate::named::Named;
 use crate::queue::Dependency;
 use crate::service::Service;
 use crate::spec::{Mode, Port, ServiceSpec};
@@ -200,7 +199,7 @@ impl Step<'_> {
             IngressChange::Settings(change) => {
                 let settings = self.state.ingress_settings().changed(change);
                 validate::ingress_settings(&settings).map_err(Refusal::Invalid)?;
-                self.state.edit_ingress(|tables| tables.settings = Named(Arc::new(settings)));
+                self.state.edit_ingress(|tables| tables.settings = Arc::new(settings));
                 self.state.tables.endpoints_version = self.index;
             }
             IngressChange::Pause { host, message } => self.pause(host, message.as_deref())?,

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::Step;
+use crate::ClusterVersion;
 use crate::command::{Refusal, Reply};
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::network::{self, DEFAULT, Holder, Network, NetworkSpec, Networks, Range};
@@ -13,9 +14,8 @@ use crate::service::Service;
 use crate::spec::{Attachment, ServiceSpec};
 use crate::state::State;
 use crate::task::Task;
-use crate::understanding::tells_of_networks;
+use crate::validate;
 use crate::validate::Invalid;
-use crate::{understanding, validate};
 
 /// Each is looked at when a service changes.
 const NETWORKS_MAX: usize = 256;
@@ -41,11 +41,9 @@ impl Step<'_> {
             return Err(Refusal::NotNow(format!("there are {NETWORKS_MAX} networks already")));
         }
         self.check_subnets(&spec.subnets)?;
-        let has_room = self.state.edit_third(|third| {
-            let networks = third.networks.get_or_insert_with(|| Arc::new(Networks::new(pool)));
-            Arc::make_mut(networks).add(id, spec.clone(), at_ms)
-        });
-        if !has_room {
+        let networks =
+            self.state.tables.networks.get_or_insert_with(|| Arc::new(Networks::new(pool)));
+        if !Arc::make_mut(networks).add(id, spec.clone(), at_ms) {
             return Err(Refusal::NotNow("no addresses are left for another network".into()));
         }
         self.settle_encryption();
@@ -65,8 +63,11 @@ impl Step<'_> {
             return;
         }
         let ready = self.state.nodes().filter(|node| node.state == NodeState::Ready);
-        let (known, older): (Vec<&Node>, _) = ready.partition(|node| tells_of_networks(node));
-        let by_kernel = |node: &&Node| node.description.encryption().is_some_and(|it| it.by_kernel);
+        let (known, older): (Vec<&Node>, _) =
+            ready.partition(|node| node.has_router() || node.supports(ClusterVersion::V0_2));
+        let by_kernel = |node: &&Node| {
+            node.description.worker.encryption.as_ref().is_some_and(|it| it.by_kernel)
+        };
         if known.is_empty() {
             return;
         }
@@ -230,7 +231,7 @@ impl Step<'_> {
     /// A task got its node. Without an address it lives on the node's own bridge: on workers of older
     /// releases, and when a million addresses are used up.
     pub(super) fn admit_task(&mut self, id: TaskId, node: NodeId) {
-        let joins = |node| understanding::has_router(node);
+        let joins = Node::has_router;
         if self.state.network_pool().is_none() || !self.state.node(node).is_some_and(joins) {
             return;
         }

@@ -54,7 +54,8 @@ impl Step<'_> {
         let moved = node.state != NodeState::Ready
             || (&node.description.address, node.description.mesh_port)
                 != (&description.address, description.mesh_port)
-            || node.description.encryption() != description.encryption();
+            || node.description.worker.encryption.as_ref()
+                != description.worker.encryption.as_ref();
         let stays_down = node.state == NodeState::Down && is(Mutant::NodeStaysDown);
         if node.state != NodeState::Ready && !stays_down {
             node.state = NodeState::Ready;

@@ -12,7 +12,9 @@ use crate::fit::{Seeker, fits};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::node::NodeState;
 use crate::sparse::Sparse;
-use crate::task::{Desired, Extras, Observed, Reason, Task, TaskStatus};
+use crate::task::{
+    Conditions, Desired, Extras, Observed, PendingReason, Reason, StatusReason, Task, TaskStatus,
+};
 
 impl Step<'_> {
     pub(super) fn plan(&mut self, at_ms: u64, changes: &[Change]) -> Reply {
@@ -37,7 +39,7 @@ impl Step<'_> {
             Change::SetDesired { task, desired, reason } => {
                 one(self.set_desired(*task, *desired, reason))
             }
-            Change::Explain { task, message } => one(self.explain(*task, message)),
+            Change::Explain { task, reason, message } => one(self.explain(*task, *reason, message)),
             Change::Delete { task } => one(self.delete(*task)),
             Change::NodeDown { node, version, message } => {
                 one(self.node_down(at_ms, *node, *version, message))
@@ -198,7 +200,7 @@ impl Step<'_> {
         task.extras.edit(|extras| extras.generic = generic);
         task.status.state = Observed::Assigned;
         task.status.at_ms = at_ms;
-        task.status.details.edit(|details| details.message = None);
+        task.status.details.edit(|details| details.set_message(None, Conditions::NONE));
         self.record_placed(&task, node);
         self.write_task(task);
         self.admit_task(id, node);
@@ -230,7 +232,7 @@ impl Step<'_> {
         true
     }
 
-    fn explain(&mut self, id: TaskId, message: &Arc<str>) -> bool {
+    fn explain(&mut self, id: TaskId, reason: PendingReason, message: &Arc<str>) -> bool {
         let Some(task) = self.state.task(id) else { return false };
         let down = task
             .node
@@ -241,7 +243,12 @@ impl Step<'_> {
         }
         let mut task = task.clone();
         // When the state was entered does not change with what is said of it.
-        task.status.details.edit(|details| details.message = Some(message.clone()));
+        let conditions = if task.node.is_none() {
+            StatusReason::Pending(reason).into()
+        } else {
+            Conditions::NONE
+        };
+        task.status.details.edit(|details| details.set_message(Some(message.clone()), conditions));
         self.write_task(task);
         true
     }
@@ -279,9 +286,7 @@ impl Step<'_> {
         let Some(task) = self.state.task(id) else { return false };
         let parts: Vec<_> = self.state.unbound_parts(task).collect();
         let Some(node) = task.node.filter(|_| !parts.is_empty()) else { return false };
-        self.state.edit_newer(|newer| {
-            newer.volume_homes.extend(parts.into_iter().map(|part| (part, node)));
-        });
+        self.state.tables.volume_homes.extend(parts.into_iter().map(|part| (part, node)));
         true
     }
 

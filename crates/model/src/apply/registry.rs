@@ -14,7 +14,7 @@ impl Step<'_> {
         at_ms: u64,
     ) -> Result<Reply, Refusal> {
         let Some(credentials) = credentials else {
-            let removed = self.state.edit_newer(|newer| newer.logins.remove(scope));
+            let removed = self.state.tables.logins.remove(scope);
             let missing = || Refusal::NotFound { kind: "registry login".into(), id: scope.into() };
             return removed.map(|_| Reply::Done).ok_or_else(missing);
         };
@@ -27,7 +27,7 @@ impl Step<'_> {
         }
         let login =
             Login { version: self.index, changed_at_ms: at_ms, credentials: credentials.clone() };
-        self.state.edit_newer(|newer| newer.logins.insert(scope.to_owned(), Arc::new(login)));
+        self.state.tables.logins.insert(scope.to_owned(), Arc::new(login));
         Ok(Reply::Done)
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::Step;
+use crate::ClusterVersion;
 use crate::command::{NewContent, NewVolume, Refusal, Reply, ServiceChange};
 use crate::event::{Happened, Kind};
 use crate::id::{NodeId, ServiceId, TaskId};
@@ -17,7 +18,6 @@ use crate::service::Service;
 use crate::spec::{MountKind, ServiceSpec};
 use crate::state::State;
 use crate::task::{Desired, Task};
-use crate::understanding::KNOWS_COPIES;
 use crate::validate::{self, Invalid};
 use crate::volume::moving::{Source, Transfer};
 use crate::volume::{Part, PartName, Per, Volume, VolumeSpec};
@@ -48,7 +48,7 @@ impl Step<'_> {
         };
         if let Some((source, ticket)) = from {
             let node = self.working_node(source.node)?;
-            if spec.protection.needs_btrfs() && node.description.understands() < KNOWS_COPIES {
+            if spec.protection.needs_btrfs() && !node.supports(ClusterVersion::V0_3) {
                 return Err(Refusal::NotNow(format!("upgrade the worker of {} first", node.name)));
             }
             let part = match spec.per {

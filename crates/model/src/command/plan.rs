@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::service::{JobOutcome, Rollout};
-use crate::task::{Desired, Reason};
+use crate::task::{Desired, PendingReason, Reason};
 use crate::volume::PartName;
 
 /// As version of a rollout in a step of a plan: the one that an earlier step of this plan wrote.
 pub const WRITTEN_BY_THIS_PLAN: u64 = u64::MAX;
 
-/// One step of a plan.
+/// One step of a plan. Steps are stored by position, so a new variant comes last, and a new field is skipped here and stored
+/// in the extension of `format::bulk`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// New attempts; the i-th gets id `base + i`. Refused for a slot that is already filled, other
@@ -24,7 +25,12 @@ pub enum Change {
     /// than one that started beside this one or beside which this one started.
     SetDesired { task: TaskId, desired: Desired, reason: Reason },
     /// Why a task has no node, or what is waited for while its node is down.
-    Explain { task: TaskId, message: Arc<str> },
+    Explain {
+        task: TaskId,
+        #[serde(skip)]
+        reason: PendingReason,
+        message: Arc<str>,
+    },
     /// Forgets terminal tasks.
     Delete { task: TaskId },
     /// The node's lease ended: the node is down and its tasks are no endpoints. What becomes of

@@ -7,9 +7,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Cursor, Event, Happened, Kind, Repeats};
-use crate::named::Named;
 use crate::service::{JobOutcome, RolloutState};
-use crate::state::table;
 
 pub const KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 pub const EVENTS_MAX: usize = 20_000;
@@ -26,21 +24,22 @@ const REPEAT_WITHIN_MS: u64 = 10 * 60 * 1000;
 const NODES_NAMED: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Stored", into = "Stored")]
+#[serde(from = "StoredHistory", into = "StoredHistory")]
 pub struct History {
-    stored: Stored,
+    stored: StoredHistory,
     // Derived from the events.
     latest: OrdMap<Topic, Cursor>,
     bytes: usize,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Stored {
-    #[serde(deserialize_with = "table")]
-    events: OrdMap<Cursor, Arc<Named<Event>>>,
-    since_ms: u64,
-    forgotten: Cursor,
-    leader_term: u64,
+#[serde(deny_unknown_fields)]
+pub(crate) struct StoredHistory {
+    #[serde(with = "crate::format::rows")]
+    pub events: OrdMap<Cursor, Arc<Event>>,
+    pub since_ms: u64,
+    pub forgotten: Cursor,
+    pub leader_term: u64,
 }
 
 /// Events of which the latest matters: to count repeats, to find a cause, or to say nothing twice.
@@ -176,7 +175,7 @@ impl Happened {
 
 impl History {
     pub(crate) fn since(since_ms: u64) -> Self {
-        Stored { since_ms, ..Stored::default() }.into()
+        StoredHistory { since_ms, ..StoredHistory::default() }.into()
     }
 
     /// Nothing that happened after this moment is missing.
@@ -201,12 +200,12 @@ impl History {
 
     pub fn after(&self, cursor: Cursor) -> impl DoubleEndedIterator<Item = (Cursor, &Event)> {
         let later = self.stored.events.range((Bound::Excluded(cursor), Bound::Unbounded));
-        later.map(|(cursor, event)| (*cursor, &event.0))
+        later.map(|(cursor, event)| (*cursor, &**event))
     }
 
     pub fn latest(&self, topic: &Topic) -> Option<(Cursor, &Event)> {
         let cursor = *self.latest.get(topic)?;
-        Some((cursor, &self.stored.events.get(&cursor)?.0))
+        Some((cursor, &**self.stored.events.get(&cursor)?))
     }
 
     /// The end of the launch of a scheduled service that ended last.
@@ -271,7 +270,7 @@ impl History {
             (_, None) => {}
         }
         self.note(cursor, &event);
-        self.stored.events.insert(cursor, Arc::new(Named(event)));
+        self.stored.events.insert(cursor, Arc::new(event));
         while self.stored.events.len() > EVENTS_MAX || self.bytes > BYTES_MAX {
             self.forget_oldest();
         }
@@ -279,14 +278,14 @@ impl History {
 
     pub(crate) fn forget_old(&mut self, now_ms: u64) {
         let is_old = |(_, event): (_, &Event)| event.at_ms.saturating_add(KEPT_MS) < now_ms;
-        while self.stored.events.get_min().is_some_and(|(at, event)| is_old((*at, &event.0))) {
+        while self.stored.events.get_min().is_some_and(|(at, event)| is_old((*at, &**event))) {
             self.forget_oldest();
         }
     }
 
     fn forget_oldest(&mut self) {
         let Some((cursor, oldest)) = self.stored.events.get_min() else { return };
-        let (cursor, at_ms) = (*cursor, oldest.0.at_ms);
+        let (cursor, at_ms) = (*cursor, oldest.at_ms);
         self.stored.since_ms = self.stored.since_ms.max(at_ms);
         self.stored.forgotten = cursor;
         self.remove(cursor);
@@ -299,23 +298,22 @@ impl History {
 
     fn remove(&mut self, cursor: Cursor) {
         let Some(event) = self.stored.events.remove(&cursor) else { return };
-        self.bytes -= event.0.bytes();
-        if let Some(topic) = event.0.topic().filter(|topic| self.latest.get(topic) == Some(&cursor))
-        {
+        self.bytes -= event.bytes();
+        if let Some(topic) = event.topic().filter(|topic| self.latest.get(topic) == Some(&cursor)) {
             self.latest.remove(&topic);
         }
     }
 }
 
-impl From<Stored> for History {
-    fn from(stored: Stored) -> Self {
+impl From<StoredHistory> for History {
+    fn from(stored: StoredHistory) -> Self {
         let mut history = Self { stored: stored.clone(), ..Self::default() };
-        stored.events.iter().for_each(|(cursor, event)| history.note(*cursor, &event.0));
+        stored.events.iter().for_each(|(cursor, event)| history.note(*cursor, &**event));
         history
     }
 }
 
-impl From<History> for Stored {
+impl From<History> for StoredHistory {
     fn from(history: History) -> Self {
         history.stored
     }

@@ -10,7 +10,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Secret;
-use crate::named::Named;
+use crate::is_default;
 
 pub use issuance::{Challenge, DnsProblem, FailedOrder, HostStep, Issuance, IssuanceStep, Order};
 
@@ -19,15 +19,16 @@ pub const UPLOADS_MAX: usize = 10_000;
 
 /// The tables are by host: an exact name or a wildcard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Certificates {
-    #[serde(deserialize_with = "crate::state::table")]
-    pub(crate) uploaded: OrdMap<String, Arc<Named<Certificate>>>,
-    #[serde(deserialize_with = "crate::state::table")]
-    pub(crate) issuances: OrdMap<String, Arc<Named<Issuance>>>,
+    #[serde(with = "crate::format::rows")]
+    pub(crate) uploaded: OrdMap<String, Arc<Certificate>>,
+    #[serde(with = "crate::format::rows")]
+    pub(crate) issuances: OrdMap<String, Arc<Issuance>>,
     /// Of the orders that are under way.
-    #[serde(deserialize_with = "crate::state::table")]
-    pub(crate) challenges: OrdMap<String, Named<Challenge>>,
-    pub(crate) issuers: Named<Arc<Issuers>>,
+    #[serde(with = "crate::format::rows")]
+    pub(crate) challenges: OrdMap<String, Challenge>,
+    pub(crate) issuers: Arc<Issuers>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,12 +42,8 @@ pub struct Certificate {
     pub not_before_ms: u64,
     pub not_after_ms: u64,
     /// The [`Certificates::ca_generation`] of the internal CA that signed it; 0 for other sources.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub ca_generation: u32,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +67,7 @@ pub(crate) struct Issuers {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_ca: Option<InternalCa>,
     /// The number of finished rotations of `ca`.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pub ca_generation: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub revocations: Vec<Arc<Revocation>>,
@@ -161,7 +158,7 @@ impl Certificates {
     pub fn serving(&self, host: &str) -> Option<(&str, &Certificate)> {
         self.uploaded_for(host).or_else(|| {
             let (name, issuance) = self.issuances.get_key_value(host)?;
-            Some((name.as_str(), issuance.0.certificate.as_deref()?))
+            Some((name.as_str(), issuance.certificate.as_deref()?))
         })
     }
 
@@ -172,7 +169,7 @@ impl Certificates {
         }
         let wildcard = || self.uploaded.get_key_value(&format!("*.{}", host.split_once('.')?.1));
         let (name, certificate) = self.uploaded.get_key_value(host).or_else(wildcard)?;
-        Some((name, &certificate.0))
+        Some((name, &**certificate))
     }
 
     /// The hosts that keep a removed upload until a certificate is issued, among those that `name` covers.
@@ -191,40 +188,40 @@ impl Certificates {
 
     /// Tokens and key authorizations that port 80 has to answer.
     pub fn challenges(&self) -> impl Iterator<Item = (&str, &str)> {
-        let all = self.challenges.values().map(|challenge| &challenge.0).chain(self.self_check());
+        let all = self.challenges.values().chain(self.self_check());
         all.map(|challenge| (challenge.token.as_str(), challenge.answer.as_str()))
     }
 
     pub fn challenge(&self, host: &str) -> Option<&Challenge> {
-        self.challenges.get(host).map(|challenge| &challenge.0)
+        self.challenges.get(host)
     }
 
     pub fn issuance(&self, host: &str) -> Option<&Issuance> {
-        self.issuances.get(host).map(|issuance| &issuance.0)
+        self.issuances.get(host).map(Arc::as_ref)
     }
 
     /// Also of hosts whose route is gone.
     pub fn issuances(&self) -> impl Iterator<Item = (&str, &Issuance)> {
-        self.issuances.iter().map(|(host, issuance)| (host.as_str(), &issuance.0))
+        self.issuances.iter().map(|(host, issuance)| (host.as_str(), &**issuance))
     }
 
     pub fn ca(&self) -> Option<&InternalCa> {
-        self.issuers.0.ca.as_ref()
+        self.issuers.ca.as_ref()
     }
 
     /// The successor of the internal CA, while a rotation is in progress.
     pub fn next_ca(&self) -> Option<&InternalCa> {
-        self.issuers.0.next_ca.as_ref()
+        self.issuers.next_ca.as_ref()
     }
 
     /// The number of finished rotations of the internal CA.
     pub fn ca_generation(&self) -> u32 {
-        self.issuers.0.ca_generation
+        self.issuers.ca_generation
     }
 
     /// The pending revocations, sorted by host.
     pub fn revocations(&self) -> &[Arc<Revocation>] {
-        &self.issuers.0.revocations
+        &self.issuers.revocations
     }
 
     pub fn revocations_of(&self, host: &str) -> &[Arc<Revocation>] {
@@ -233,21 +230,16 @@ impl Certificates {
         &rest[..rest.partition_point(|it| it.host == host)]
     }
 
-    /// Whether a rotation was ever begun or a revocation is pending. Releases before 0.4.0 would lose these fields.
-    pub(crate) fn needs_tenth_format(&self) -> bool {
-        self.next_ca().is_some() || self.ca_generation() > 0 || !self.revocations().is_empty()
-    }
-
     /// The accounts with all ACME servers, the most recently stored first.
     pub fn accounts(&self) -> &[Account] {
-        &self.issuers.0.accounts
+        &self.issuers.accounts
     }
 
     pub fn account(&self, directory_url: &str) -> Option<&Account> {
-        self.issuers.0.accounts.iter().find(|account| account.directory == directory_url)
+        self.issuers.accounts.iter().find(|account| account.directory == directory_url)
     }
 
     pub fn self_check(&self) -> Option<&Challenge> {
-        self.issuers.0.self_check.as_ref()
+        self.issuers.self_check.as_ref()
     }
 }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::mutants::{Mutant, is};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct Block {
     pub prefix: u8,
     /// Where the search for the next address begins.

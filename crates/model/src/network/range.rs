@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// Addresses that begin alike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Range {
     pub(super) base: u32,
     pub(super) prefix: u8,

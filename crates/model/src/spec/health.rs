@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// A task's probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Health {
     /// The image's own HEALTHCHECK is not honoured. It is otherwise, as liveness, unless that is given here.
     pub ignore_image: bool,
@@ -21,6 +22,7 @@ pub struct Health {
 
 /// One probe. Durations are milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Probe {
     pub check: Check,
     pub interval_ms: u64,

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Durations are milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct JobPolicy {
     /// A finished job removes itself after so long; none: it stays.
     pub ttl_after_finished_ms: Option<u64>,
@@ -16,6 +17,7 @@ pub struct JobPolicy {
 
 /// When a job is launched.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Schedule {
     /// Five fields as in crontab(5).
     pub cron: String,

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::is_default;
 use crate::network::DEFAULT;
-use crate::secrets::{FileKind, FileUse};
+use crate::secrets::FileUse;
 
 /// What goes beyond image, command, environment and mounts.
 ///
@@ -15,80 +16,80 @@ use crate::secrets::{FileKind, FileUse};
 pub struct ContainerOptions {
     /// Digest that the image's tag led to when a user asked for it. All tasks of the revision run
     /// this content. Written by the managers; none: each worker takes what the tag leads to.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub image_digest: Option<String>,
     /// Capabilities beyond Docker's defaults, without `CAP_`; `ALL`.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub cap_add: Vec<String>,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub cap_drop: Vec<String>,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub ulimits: Vec<Ulimit>,
     /// Kernel settings of the container's own namespaces.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub sysctls: BTreeMap<String, String>,
     /// A small first process that passes signals on and reaps zombies.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub init: bool,
     /// `PATH[:PATH_INSIDE[:rwm]]`, or the qualified name of a CDI device such as
     /// `nvidia.com/gpu=0`.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub devices: Vec<String>,
     /// Addresses of name servers; none: the node's.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub dns: Vec<String>,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub dns_search: Vec<String>,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub dns_options: Vec<String>,
     /// Networks that the container shares with others; none: `default`. Its main address is the one in the
     /// first.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub networks: Vec<Attachment>,
     /// What the service's name leads to.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub endpoint_mode: EndpointMode,
     /// Lines of `/etc/hosts`.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub hosts: Vec<Host>,
     /// Secrets and configs.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub files: Vec<FileUse>,
     /// How volumes are mounted that are not mounted whole, by their place in the container.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub volume_mounts: BTreeMap<String, VolumeMount>,
     /// Additional groups of the user, by name or number.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub groups: Vec<String>,
     /// The first process has a terminal as its output.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub tty: bool,
     /// Most processes and threads; none: the worker's default, 0: no limit.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub pids_limit: Option<u64>,
     /// -1000 to 1000; the higher, the sooner the kernel kills it when memory is short.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub oom_score_adj: i32,
     /// Size of `/dev/shm`; 0: 64 MiB.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub shm_size_bytes: u64,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub tmpfs: Vec<Tmpfs>,
     /// As Docker's: `no-new-privileges`, `seccomp=unconfined`, `apparmor=PROFILE`, `label=…`.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub security_opts: Vec<String>,
     /// All capabilities and devices. Nodes run it only if their worker allows it.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub privileged: bool,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub log: LogOptions,
     /// Changes of the times of the image's own HEALTHCHECK.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub image_check: CheckTimes,
     /// A task whose health check fails goes on, and connections come to it where no task of the service is healthy.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub keep_unhealthy: bool,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub docker_socket: Option<DockerSocket>,
 }
 
@@ -112,16 +113,16 @@ impl DockerSocket {
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeMount {
     /// A folder of the volume, made if it is not there; empty: all of it.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub subpath: String,
     /// A new volume begins without what the image has at its place.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub no_copy: bool,
     /// The subpath is a file, made empty and with this mode if it is not there; 0: it is a folder.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub file_mode: u32,
     /// Of a bind: a folder is made on the node if nothing is there, and the node is the only one.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub make_source: bool,
 }
 
@@ -131,7 +132,7 @@ pub struct VolumeMount {
 pub struct Attachment {
     pub network: String,
     /// Other names that the service has there.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub aliases: Vec<String>,
 }
 
@@ -185,10 +186,6 @@ impl ContainerOptions {
     }
 }
 
-fn unset<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
 /// A limit of each process, as `setrlimit` knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -226,7 +223,7 @@ pub struct LogOptions {
     pub max_size_bytes: u64,
     pub max_files: u32,
     /// Its lines stay on its node unless a user asks for them.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub keep_off: bool,
 }
 
@@ -234,27 +231,21 @@ pub struct LogOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CheckTimes {
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub interval_ms: Option<u64>,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub timeout_ms: Option<u64>,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub retries: Option<u32>,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub start_period_ms: Option<u64>,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub start_interval_ms: Option<u64>,
 }
 
 impl ContainerOptions {
     /// Nothing of it is used.
     pub fn is_empty(&self) -> bool {
-        unset(self)
-    }
-
-    /// Whether the container gets a secret as a writable file. Managers before 0.4.0 refuse such specs.
-    pub fn has_writable_secret(&self) -> bool {
-        let mut files = self.files.iter().filter(|using| using.variable.is_empty());
-        files.any(|using| using.writable && using.kind == FileKind::Secret)
+        is_default(self)
     }
 }

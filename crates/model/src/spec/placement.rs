@@ -7,6 +7,7 @@ use crate::constraint::{Constraint, Key};
 use crate::node::Node;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Placement {
     /// All must hold.
     pub constraints: Vec<Constraint>,
@@ -50,6 +51,7 @@ pub enum Strategy {
 
 /// A soft wish: nodes that meet it are better, or worse when the weight is negative.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Affinity {
     pub target: AffinityTarget,
     /// -100 to 100, never 0.

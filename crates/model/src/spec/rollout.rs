@@ -9,6 +9,7 @@ pub const PPM: u32 = 1_000_000;
 
 /// Durations are milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct UpdatePolicy {
     /// Slots that move at once; a count of 0 means all.
     pub parallelism: Amount,

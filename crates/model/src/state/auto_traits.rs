@@ -23,6 +23,6 @@ macro_rules! assert_fields_are_send_and_sync {
 }
 
 assert_fields_are_send_and_sync! {
-    tables, monitoring, slots, node_tasks, unassigned, service_names, ports, host_ports, route_owners, children,
+    tables, slots, node_tasks, unassigned, service_names, ports, host_ports, route_owners, children,
     node_names, down, usage, by_load, volume_bytes, references
 }

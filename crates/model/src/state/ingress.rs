@@ -1,49 +1,38 @@
 //! Routes, certificates and their settings in the state.
-//!
-//! What a service has beside its spec is stored in a table of its own, because services of older formats have no room
-//! for it. In memory each service holds it too, so that readers need only the service.
 
 use std::ops::Bound;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
-use super::data::DataTables;
-use super::newer::edit_unless_empty;
-use super::{State, read};
+use super::State;
+use crate::ClusterVersion;
+use crate::format::rows;
 use crate::id::{NodeId, ServiceId};
 use crate::ingress::certificates::Certificates;
 use crate::ingress::{Route, Routed, Routing, Settings};
-use crate::named::Named;
 use crate::node::Node;
 use crate::service::Service;
-use crate::understanding::KNOWS_ROUTES;
-
-static NO_TABLES: LazyLock<IngressTables> = LazyLock::new(IngressTables::default);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct IngressTables {
-    #[serde(deserialize_with = "read::table")]
-    services: OrdMap<ServiceId, Named<Arc<Routed>>>,
-    /// Of queued changes, by the service's name.
-    #[serde(deserialize_with = "read::table")]
-    pub queued: OrdMap<String, Named<Arc<Routing>>>,
-    /// Texts for visitors, by host.
-    #[serde(deserialize_with = "read::table")]
+    /// An index of the services that have routes. It is here so that [`State::has_ingress_of`] notices their changes.
+    #[serde(skip)]
+    pub routed: OrdMap<ServiceId, Arc<Routed>>,
+    /// The routes of queued changes, by the name of the service.
+    #[serde(with = "rows")]
+    pub queued: OrdMap<String, Arc<Routing>>,
+    /// The message that clients get from each paused host.
+    #[serde(with = "rows")]
     pub paused: OrdMap<String, String>,
-    /// Why workers do not serve.
-    #[serde(deserialize_with = "read::table")]
+    /// The errors of workers that cannot serve routes.
+    #[serde(with = "rows")]
     pub troubles: OrdMap<NodeId, String>,
-    pub settings: Named<Arc<Settings>>,
-    certificates: Certificates,
-    /// Those of the eighth format.
-    #[serde(
-        deserialize_with = "crate::security::tail::deserialize",
-        skip_serializing_if = "Option::is_none"
-    )]
-    pub data: Option<Arc<DataTables>>,
+    pub settings: Arc<Settings>,
+    pub certificates: Certificates,
 }
 
 impl State {
@@ -83,12 +72,12 @@ impl State {
 
     /// Services that have routes, without removed ones.
     pub fn routed_services(&self) -> impl Iterator<Item = &Service> {
-        let routed = self.ingress_or_none().services.keys().filter_map(|id| self.service(*id));
+        let routed = self.tables.ingress.routed.keys().filter_map(|id| self.service(*id));
         routed.filter(|service| !service.removed)
     }
 
     pub fn ingress_settings(&self) -> &Settings {
-        &self.ingress_or_none().settings.0
+        &self.tables.ingress.settings
     }
 
     /// Whether the settings admit a worker to serve routes.
@@ -98,11 +87,11 @@ impl State {
 
     /// Whether they do, and its release can.
     pub fn serves_routes(&self, node: &Node) -> bool {
-        node.description.understands() >= KNOWS_ROUTES && self.is_ingress_node(node)
+        node.supports(ClusterVersion::V0_3) && self.is_ingress_node(node)
     }
 
     pub fn certificates(&self) -> &Certificates {
-        &self.ingress_or_none().certificates
+        &self.tables.ingress.certificates
     }
 
     /// The hosts whose certificates may differ from an earlier view. `None` means any host, because an upload changed,
@@ -118,57 +107,39 @@ impl State {
 
     /// Texts for visitors, by host.
     pub fn paused_hosts(&self) -> &OrdMap<String, String> {
-        &self.ingress_or_none().paused
+        &self.tables.ingress.paused
     }
 
     /// Why workers do not serve routes, by their own reports.
     pub fn ingress_troubles(&self) -> &OrdMap<NodeId, String> {
-        &self.ingress_or_none().troubles
+        &self.tables.ingress.troubles
     }
 
     /// What the queued change of this service does to its routes; none: it leaves them.
     pub fn queued_routing(&self, service: &str) -> Option<&Arc<Routing>> {
-        self.ingress()?.queued.get(service).map(|routing| &routing.0)
+        self.tables.ingress.queued.get(service)
     }
 
     /// Whether routes, certificates and settings are surely the same in another view. Takes no time.
     pub fn has_ingress_of(&self, other: &State) -> bool {
-        std::ptr::eq(self.ingress_or_none(), other.ingress_or_none())
-    }
-
-    pub(super) fn ingress(&self) -> Option<&IngressTables> {
-        self.sixth()?.ingress.as_deref()
-    }
-
-    fn ingress_or_none(&self) -> &IngressTables {
-        self.ingress().unwrap_or(&NO_TABLES)
+        Arc::ptr_eq(&self.tables.ingress, &other.tables.ingress)
     }
 
     pub(crate) fn edit_ingress<T>(&mut self, edit: impl FnOnce(&mut IngressTables) -> T) -> T {
-        self.edit_sixth(|sixth| edit_unless_empty(&mut sixth.ingress, edit))
+        edit(Arc::make_mut(&mut self.volume_tables_mut().ingress))
     }
 
     pub(crate) fn edit_certificates<T>(&mut self, edit: impl FnOnce(&mut Certificates) -> T) -> T {
         self.edit_ingress(|tables| edit(&mut tables.certificates))
     }
 
-    /// Keeps the table in step with a service that is written or removed.
-    pub(super) fn store_routed(&mut self, id: ServiceId, routed: Option<&Arc<Routed>>) {
-        let stored = self.ingress().and_then(|tables| tables.services.get(&id));
-        if stored.map(|stored| &stored.0) != routed {
+    /// Updates the index of routed services after a service was written or removed.
+    pub(super) fn index_routed(&mut self, id: ServiceId, routed: Option<&Arc<Routed>>) {
+        if self.tables.ingress.routed.get(&id) != routed {
             self.edit_ingress(|tables| match routed {
-                Some(routed) => tables.services.insert(id, Named(routed.clone())),
-                None => tables.services.remove(&id),
+                Some(routed) => tables.routed.insert(id, routed.clone()),
+                None => tables.routed.remove(&id),
             });
-        }
-    }
-
-    /// Hands each service its row of the table, after a snapshot was read.
-    pub(super) fn derive_routed(&mut self) {
-        for (id, routed) in self.ingress_or_none().services.clone() {
-            if let Some(service) = self.tables.services.get_mut(&id) {
-                Arc::make_mut(service).routed = Some(routed.0);
-            }
         }
     }
 }

@@ -4,17 +4,16 @@ use std::sync::Arc;
 
 use super::State;
 use crate::ingress::Routing;
-use crate::named::Named;
 use crate::queue::QueuedChange;
 
 impl State {
     /// In the order of their services' names, also those that were given up.
     pub fn queue(&self) -> impl Iterator<Item = &QueuedChange> {
-        self.sixth().into_iter().flat_map(|sixth| sixth.queue.values()).map(Arc::as_ref)
+        self.tables.queue.values().map(Arc::as_ref)
     }
 
     pub fn queued(&self, service: &str) -> Option<&QueuedChange> {
-        self.sixth()?.queue.get(service).map(Arc::as_ref)
+        self.tables.queue.get(service).map(Arc::as_ref)
     }
 
     /// Whether the queue is the same in another view.
@@ -24,18 +23,18 @@ impl State {
     }
 
     pub(crate) fn put_queued(&mut self, queued: QueuedChange) {
-        self.edit_sixth(|sixth| sixth.queue.insert(queued.name().to_owned(), Arc::new(queued)));
+        self.volume_tables_mut().queue.insert(queued.name().to_owned(), Arc::new(queued));
     }
 
     pub(crate) fn remove_queued(&mut self, service: &str) {
-        self.edit_sixth(|sixth| sixth.queue.remove(service));
+        self.volume_tables_mut().queue.remove(service);
         self.set_queued_routing(service, None);
     }
 
     pub(crate) fn set_queued_routing(&mut self, service: &str, routing: Option<&Routing>) {
         if self.queued_routing(service).map(Arc::as_ref) != routing {
             self.edit_ingress(|tables| match routing {
-                Some(new) => tables.queued.insert(service.to_owned(), Named(Arc::new(new.clone()))),
+                Some(new) => tables.queued.insert(service.to_owned(), Arc::new(new.clone())),
                 None => tables.queued.remove(service),
             });
         }

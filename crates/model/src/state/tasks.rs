@@ -2,11 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::de::{Deserialize, Deserializer};
-use serde::ser::{Serialize, SerializeMap, Serializer};
-
-use super::pages::{Entry, Pages};
-use super::{State, Usage, read};
+use super::pages::Entry;
+use super::{State, Usage};
 use crate::fit::leaving;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::spec::Resources;
@@ -343,24 +340,5 @@ impl State {
             .and_then(|service| service.task_spec(held.revision))
             .map(|spec| spec.reservations)
             .unwrap_or_default()
-    }
-}
-
-/// Stored as a map from ids to tasks.
-impl Serialize for Pages<Task> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.len()))?;
-        for task in self.iter() {
-            map.serialize_entry(&task.id, task)?;
-        }
-        map.end()
-    }
-}
-
-impl<'de> Deserialize<'de> for Pages<Task> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        read::entries(deserializer, |tasks: &mut Self, _: TaskId, task| {
-            tasks.insert(task);
-        })
     }
 }

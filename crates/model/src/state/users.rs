@@ -2,25 +2,35 @@
 
 use std::sync::Arc;
 
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
 use super::State;
-use super::newer::FifthTables;
-use crate::named::Named;
 use crate::user::{Shared, User};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct UserTables {
+    #[serde(with = "crate::format::rows")]
+    pub users: OrdMap<String, Arc<User>>,
+    pub shared: Option<Shared>,
+    /// The log index of the last change to the other fields.
+    pub version: u64,
+}
 
 impl State {
     /// In the order of their names.
     pub fn users(&self) -> impl Iterator<Item = (&str, &User)> {
-        let users = self.fifth().into_iter().flat_map(|fifth| &fifth.users);
-        users.map(|(name, user)| (name.as_str(), &user.0))
+        self.tables.users.users.iter().map(|(name, user)| (name.as_str(), &**user))
     }
 
     pub fn user(&self, name: &str) -> Option<&User> {
-        self.fifth()?.users.get(name).map(|user| &user.0)
+        self.tables.users.users.get(name).map(Arc::as_ref)
     }
 
     /// None: it was never replaced.
     pub fn shared_admin(&self) -> Option<Shared> {
-        self.fifth()?.shared
+        self.tables.users.shared
     }
 
     /// Whether an administrator's certificate counts: one of a user, or without a name.
@@ -37,22 +47,21 @@ impl State {
 
     /// Log index of the last change of who is admitted.
     pub fn users_version(&self) -> u64 {
-        self.fifth().map_or(0, |fifth| fifth.version)
+        self.tables.users.version
     }
 
     pub(crate) fn put_user(&mut self, index: u64, name: &str, user: User) {
-        let user = Arc::new(Named(user));
+        let user = Arc::new(user);
         self.edit_users(index, |users| users.users.insert(name.to_owned(), user));
     }
 
     pub(crate) fn edit_users<T>(
         &mut self,
         index: u64,
-        edit: impl FnOnce(&mut FifthTables) -> T,
+        edit: impl FnOnce(&mut UserTables) -> T,
     ) -> T {
-        self.edit_fifth(|fifth| {
-            fifth.version = index;
-            edit(fifth)
-        })
+        let users = Arc::make_mut(&mut self.volume_tables_mut().users);
+        users.version = index;
+        edit(users)
     }
 }

@@ -5,48 +5,50 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use super::State;
+use super::{State, Tables};
 use crate::id::NodeId;
-use crate::named::Named;
 use crate::node::Node;
 use crate::volume::{Part, PartCopy, Volume};
 
 impl State {
     /// In the order of their names.
     pub fn volumes(&self) -> impl Iterator<Item = (&str, &Volume)> {
-        let volumes = self.fourth().into_iter().flat_map(|fourth| &fourth.volumes);
-        volumes.map(|(name, volume)| (name.as_str(), &volume.0))
+        self.tables.volumes.iter().map(|(name, volume)| (name.as_str(), &**volume))
     }
 
     /// Nodes may have received volumes.
     pub fn has_had_volumes(&self) -> bool {
-        self.fourth().is_some()
+        self.tables.has_had_volumes
+    }
+
+    /// Returns the tables for a write that sets [`Tables::has_had_volumes`].
+    pub(super) fn volume_tables_mut(&mut self) -> &mut Tables {
+        self.tables.has_had_volumes = true;
+        &mut self.tables
     }
 
     #[inline]
     pub(crate) fn has_volumes(&self) -> bool {
-        self.fourth().is_some_and(|fourth| !fourth.volumes.is_empty())
+        !self.tables.volumes.is_empty()
     }
 
     /// Volumes that have other copies of their parts, or on other ways, or another size or protection.
     pub fn volumes_moved_since(&self, then: &State) -> Vec<String> {
         let nothing = OrdMap::new();
-        let of = |state: &State| state.fourth().map(|fourth| fourth.volumes.clone());
-        let (old, new) = (of(then).unwrap_or_default(), of(self).unwrap_or_default());
         let mut moved = Vec::new();
-        for difference in old.diff(&new) {
+        for difference in then.tables.volumes.diff(&self.tables.volumes) {
             if let DiffItem::Update { old: (name, old), new: (_, new) } = &difference
-                && (old.0.spec.size_bytes != new.0.spec.size_bytes
-                    || old.0.spec.protection != new.0.spec.protection)
+                && (old.spec.size_bytes != new.spec.size_bytes
+                    || old.spec.protection != new.spec.protection)
             {
                 moved.push((*name).clone());
                 continue;
             }
             let (name, old, new) = match difference {
-                DiffItem::Add(name, new) => (name, &nothing, &new.0.parts),
-                DiffItem::Remove(name, old) => (name, &old.0.parts, &nothing),
+                DiffItem::Add(name, new) => (name, &nothing, &new.parts),
+                DiffItem::Remove(name, old) => (name, &old.parts, &nothing),
                 DiffItem::Update { old: (name, old), new: (_, new) } => {
-                    (name, &old.0.parts, &new.0.parts)
+                    (name, &old.parts, &new.parts)
                 }
             };
             let has_moved = |difference| match difference {
@@ -61,25 +63,21 @@ impl State {
     }
 
     pub(crate) fn has_discards_of(&self, other: &State) -> bool {
-        let of = |state: &State| state.fourth().map(|fourth| fourth.discards.clone());
-        of(self).unwrap_or_default() == of(other).unwrap_or_default()
+        self.tables.discards == other.tables.discards
     }
 
     pub fn volume(&self, name: &str) -> Option<&Volume> {
-        self.fourth()?.volumes.get(name).map(|volume| &volume.0)
+        self.tables.volumes.get(name).map(Arc::as_ref)
     }
 
     /// Copies that nodes are to throw away.
     pub fn discards(&self) -> impl Iterator<Item = (NodeId, &PartCopy)> {
-        let discards = self.fourth().into_iter().flat_map(|fourth| fourth.discards.keys());
-        discards.map(|(node, copy)| (*node, copy))
+        self.tables.discards.keys().map(|(node, copy)| (*node, copy))
     }
 
     pub(crate) fn put_volume(&mut self, name: &str, volume: Volume) {
         self.count_volume(name, false);
-        self.edit_fourth(|fourth| {
-            fourth.volumes.insert(name.to_owned(), Arc::new(Named(volume)));
-        });
+        self.volume_tables_mut().volumes.insert(name.to_owned(), Arc::new(volume));
         self.count_volume(name, true);
     }
 
@@ -94,9 +92,7 @@ impl State {
         };
         self.volume(name)?;
         let (old_bytes, old) = sized(self);
-        let edited = self.edit_fourth(|fourth| {
-            fourth.volumes.get_mut(name).map(|volume| edit(&mut Arc::make_mut(volume).0))
-        });
+        let edited = self.tables.volumes.get_mut(name).map(|volume| edit(Arc::make_mut(volume)));
         let (new_bytes, new) = sized(self);
         if old_bytes != new_bytes {
             old.values().for_each(|part| self.count_part(part, old_bytes, false));
@@ -120,10 +116,7 @@ impl State {
     /// So it ends no data. What was to be thrown away stays, moves are called off, and as they may have come to their
     /// end, so does what they brought. New copies are numbered after `epoch`, and get no folder that somebody has.
     pub fn recover_volumes(&mut self, epoch: u64) {
-        if self.fourth().is_none() {
-            return;
-        }
-        self.edit_fourth(|fourth| fourth.discards = OrdMap::new());
+        self.tables.discards = OrdMap::new();
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
         for name in names {
             self.edit_volume(&name, |volume| {
@@ -155,7 +148,7 @@ impl State {
 
     pub(crate) fn remove_volume(&mut self, name: &str) {
         self.count_volume(name, false);
-        self.edit_fourth(|fourth| fourth.volumes.remove(name));
+        self.volume_tables_mut().volumes.remove(name);
     }
 
     /// Asked for every node that might take a new volume.
@@ -165,7 +158,7 @@ impl State {
 
     /// What more such volumes may take there; none if its worker does not say.
     pub fn free_volume_bytes(&self, node: &Node) -> Option<u128> {
-        let room = u128::from(node.description.volume_room()?);
+        let room = u128::from(node.description.worker.volume_capacity_bytes?);
         Some(room.saturating_sub(self.volume_bytes(node.id)))
     }
 
@@ -195,11 +188,11 @@ impl State {
     }
 
     pub(crate) fn discard(&mut self, node: NodeId, copy: PartCopy, at_ms: u64) {
-        self.edit_fourth(|fourth| fourth.discards.insert((node, copy), at_ms));
+        self.volume_tables_mut().discards.insert((node, copy), at_ms);
     }
 
     pub(crate) fn discarded(&mut self, node: NodeId, copy: &PartCopy) {
-        self.edit_fourth(|fourth| fourth.discards.remove(&(node, copy.clone())));
+        self.volume_tables_mut().discards.remove(&(node, copy.clone()));
     }
 }
 

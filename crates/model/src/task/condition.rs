@@ -1,36 +1,126 @@
-//! The conditions that a worker reports about a task, in typed form.
-//!
-//! The stored status of a task has no field for them and cannot grow, so they are encoded in its message. The constants
-//! in this file are therefore part of the protocol between releases, and must not be reworded.
+//! The typed conditions of a task. Programs decide by these, and the message and the error of a status are only for people.
 
-use super::{Task, UNHEALTHY};
-use crate::Service;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::Task;
 use crate::spec::Protocol;
+use crate::{Service, is_default};
 
-/// Begins the message of a task whose health check has not passed yet.
-pub const NOT_HEALTHY_YET: &str = "not healthy yet";
-/// Begins the message of a task that gets no connections because a probe or its rollout gate holds it back.
-pub const NOT_READY: &str = "not ready";
-/// Begins the message of a task without probes until it listens. The ports follow.
-pub const NOTHING_LISTENS: &str = "nothing listens on port ";
-/// The message of a task of a rollout that ended before it had been ready for the monitor time.
-pub const FAILED_GATE: &str = "ended before it had been ready for the update's monitor time";
-/// Begins the last message of a task that was ready and healthy until it crashed. Its remarks follow.
-pub const WAS_READY: &str = "was ready before it failed";
-/// Precedes the number of processes that were killed while the task kept running. The number 1 is written as a word.
-pub const OOM_KILLED: &str = "out of memory: the kernel killed ";
-/// Precedes the list of all closed ports, if there are several.
-pub const CLOSED_PORTS: &str = "; closed ports: ";
-/// Follows the port of routes that name none, in that list.
-pub const DEFAULT_PORT: &str = " (default)";
-/// Part of the description of a port that is open at a loopback address only.
-pub const LOOPBACK_ONLY: &str = "127.0.0.1 only";
+/// The maximum number of open ports in [`ClosedPorts::open`].
+const MAX_OPEN_PORTS: usize = 8;
 
-/// Workers list at most this many open ports.
-const OPEN_PORTS_MAX: usize = 8;
-const AFTER_CLOSED_PORT: &str = " is published, but ";
-/// The second form follows a port that listens on a loopback address only.
-const BEFORE_OPEN_PORTS: [&str; 2] = ["(its programs listen on ", "(open ports: "];
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Conditions {
+    /// The cause that the status message describes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reason: Option<StatusReason>,
+    /// The cause that the error of a failed task describes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failure: Option<FailureReason>,
+    /// The number of processes that the kernel killed for lack of memory while the task kept running.
+    #[serde(skip_serializing_if = "is_default")]
+    pub oom_kills: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub closed_ports: Option<Arc<ClosedPorts>>,
+}
+
+impl Conditions {
+    pub const NONE: Self = Self { reason: None, failure: None, oom_kills: 0, closed_ports: None };
+}
+
+impl From<StatusReason> for Conditions {
+    fn from(reason: StatusReason) -> Self {
+        Self { reason: Some(reason), ..Self::NONE }
+    }
+}
+
+/// The reason why a task is not serving, or the circumstances in which it ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StatusReason {
+    /// The scheduler has not assigned a node.
+    Pending(PendingReason),
+    /// The worker resolves or downloads the image.
+    Pulling,
+    /// A pull failed, and the worker retries it.
+    PullFailed,
+    /// The task has no probes, and does not listen on any of its ports yet.
+    NotListening,
+    /// The health check has not passed yet.
+    NotHealthyYet,
+    /// The startup probe passed, and the readiness probe has no result yet.
+    ReadinessUnknown,
+    /// A failing probe or the rollout gate keeps connections from the task.
+    NotReady,
+    /// The health check failed. The task keeps running only if its spec has `keep_unhealthy`.
+    Unhealthy,
+    /// The task ended before it had passed its [gate](crate::rollout_gate) and stayed up for the monitor time.
+    FailedGate,
+    /// The task was ready and healthy until it crashed.
+    FailedWhileReady,
+}
+
+/// The reason why a task has no node. If nodes fail for different reasons, the first variant counts: where some nodes
+/// violate a constraint and the others are full, more capacity is the remedy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PendingReason {
+    /// The previous task of the slot could not start.
+    Backoff,
+    Volume,
+    Resources,
+    /// Constraints, ports, or the maximum number of tasks on a node.
+    Placement,
+    /// No node is up and accepts tasks.
+    Nodes,
+    #[default]
+    Other,
+}
+
+impl PendingReason {
+    pub const ALL: [Self; 6] =
+        [Self::Backoff, Self::Volume, Self::Resources, Self::Placement, Self::Nodes, Self::Other];
+
+    /// Returns the value of the label in metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Backoff => "backoff",
+            Self::Volume => "volume",
+            Self::Resources => "resources",
+            Self::Placement => "placement",
+            Self::Nodes => "nodes",
+            Self::Other => "other",
+        }
+    }
+}
+
+/// The reason why a worker stopped or rejected a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailureReason {
+    Unhealthy,
+    /// The task did not listen on a port that its rollout gate requires.
+    NotListening,
+    PullFailed,
+    /// The pull failed, and the node has a different image of the same name from an archive.
+    ImageMismatch,
+}
+
+/// The published and routed container ports on which a running task does not listen.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClosedPorts {
+    /// The closed port that the message explains.
+    pub first: u16,
+    /// The task listens on `first`, but only at a loopback address.
+    pub is_loopback_only: bool,
+    /// Up to eight ports on which the task listens.
+    pub open: Vec<u16>,
+    /// The closed targets of published ports and routes. Workers list them only if several ports are closed.
+    pub targets: Vec<u16>,
+    /// The target of routes without a port, if it is one of several closed ports.
+    pub default_target: Option<u16>,
+}
 
 /// The published and routed ports on which a task listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,72 +144,83 @@ impl OpenPorts {
 }
 
 impl Task {
-    fn message(&self) -> &str {
-        self.status.details.message.as_deref().unwrap_or_default()
+    pub fn conditions(&self) -> &Conditions {
+        &self.status.details.conditions
+    }
+
+    /// Returns why a task without a node has not been assigned.
+    pub fn pending_reason(&self) -> PendingReason {
+        match self.conditions().reason {
+            Some(StatusReason::Pending(reason)) => reason,
+            _ => PendingReason::Other,
+        }
+    }
+
+    /// Whether the task's health check had failed at the time of its last report.
+    pub fn is_unhealthy(&self) -> bool {
+        self.conditions().reason == Some(StatusReason::Unhealthy)
     }
 
     /// Whether the task ran and passed its probes at the time of its last report. A task without probes passes.
     pub fn was_healthy(&self) -> bool {
-        let failing = [UNHEALTHY, NOT_HEALTHY_YET, NOT_READY, NOTHING_LISTENS];
-        self.status.started_at_ms > 0 && !failing.iter().any(|it| self.message().starts_with(it))
+        use StatusReason::{NotHealthyYet, NotListening, NotReady, ReadinessUnknown, Unhealthy};
+        let reason = self.conditions().reason;
+        self.status.started_at_ms > 0
+            && !matches!(
+                reason,
+                Some(Unhealthy | NotHealthyYet | ReadinessUnknown | NotReady | NotListening)
+            )
     }
 
     /// Whether the task was ready and healthy until it crashed. Its last report then records any closed ports.
     pub fn failed_while_ready(&self) -> bool {
-        self.message().starts_with(WAS_READY)
-    }
-
-    /// The ports on which the task listened at the time of its last report.
-    pub fn open_ports(&self) -> OpenPorts {
-        let Some((_, rest)) = self.message().split_once(AFTER_CLOSED_PORT) else {
-            // The ports of a task that is still starting may not have been checked yet.
-            let is_checked = self.was_healthy() || self.is_unhealthy();
-            return if is_checked { OpenPorts::All } else { OpenPorts::Only(Vec::new()) };
-        };
-        let list = BEFORE_OPEN_PORTS.iter().find_map(|it| rest.split_once(it)?.1.split_once(')'));
-        let ports = list.map_or("", |(list, _)| list).split(", ");
-        OpenPorts::Only(ports.filter_map(|port| port.parse().ok()).collect())
-    }
-
-    /// Returns the container port of a route if the task reported it as closed. `route_port` is 0 for the default port.
-    pub fn closed_route_port(&self, service: &Service, route_port: u16) -> Option<u16> {
-        if let Some((_, list)) = self.message().split_once(CLOSED_PORTS) {
-            let mut entries = list.split(';').next()?.split(", ");
-            return match route_port {
-                0 => entries.find_map(|entry| entry.strip_suffix(DEFAULT_PORT)?.parse().ok()),
-                port => entries.any(|entry| entry.parse() == Ok(port)).then_some(port),
-            };
-        }
-        let (before, _) = self.message().split_once(AFTER_CLOSED_PORT)?;
-        let closed: u16 = before.rsplit(' ').next()?.parse().ok()?;
-        // Only workers know the default port, which depends on the image. It is the one that nothing else names.
-        let published = service.ports.iter().map(|it| (it.protocol, it.target));
-        let of_host = service.spec.task.host_ports.iter().map(|it| (it.protocol, it.target));
-        let is_named = published.chain(of_host).any(|it| it == (Protocol::Tcp, closed))
-            || service.routes().iter().any(|it| it.port == closed);
-        if route_port == closed || (route_port == 0 && !is_named) {
-            return Some(closed);
-        }
-        // Workers before 0.4.0 name only the first closed port, but a complete list of open ports reveals the others.
-        let OpenPorts::Only(open) = self.open_ports() else { return None };
-        let is_complete = open.len() < OPEN_PORTS_MAX && !self.message().contains(LOOPBACK_ONLY);
-        (is_complete && route_port != 0 && !open.contains(&route_port)).then_some(route_port)
-    }
-
-    /// Whether the worker stopped the task because it did not listen on a port that its gate requires.
-    pub fn failed_to_listen(&self) -> bool {
-        let error = self.status.details.error.as_deref().unwrap_or_default();
-        self.failed_gate() && error.contains(AFTER_CLOSED_PORT)
-    }
-
-    /// How many processes of a running task the kernel has killed for lack of memory, if any.
-    pub fn oom_kills(&self) -> Option<u32> {
-        let (_, rest) = self.message().split_once(OOM_KILLED).filter(|_| self.is_up())?;
-        Some(rest.split(' ').next()?.parse().unwrap_or(1))
+        self.conditions().reason == Some(StatusReason::FailedWhileReady)
     }
 
     /// Whether the task ended before it had passed its [gate](crate::rollout_gate) and stayed up for the monitor time.
     pub fn failed_gate(&self) -> bool {
-        self.message() == FAILED_GATE
+        self.conditions().reason == Some(StatusReason::FailedGate)
+    }
+
+    /// Whether the worker stopped the task because it did not listen on a port that its gate requires.
+    pub fn failed_to_listen(&self) -> bool {
+        self.failed_gate() && self.conditions().failure == Some(FailureReason::NotListening)
+    }
+
+    /// Returns the number of processes of a running task that the kernel has killed for lack of memory, if any.
+    pub fn oom_kills(&self) -> Option<u32> {
+        Some(self.conditions().oom_kills).filter(|kills| *kills > 0 && self.is_up())
+    }
+
+    /// Returns the ports on which the task listened at the time of its last report.
+    pub fn open_ports(&self) -> OpenPorts {
+        match &self.conditions().closed_ports {
+            Some(closed) => OpenPorts::Only(closed.open.clone()),
+            None if self.was_healthy() || self.is_unhealthy() => OpenPorts::All,
+            // The ports of a task that is still starting may not have been checked yet.
+            None => OpenPorts::Only(Vec::new()),
+        }
+    }
+
+    /// Returns the container port of a route if the task reported it as closed. `route_port` is 0 for the default port.
+    pub fn closed_route_port(&self, service: &Service, route_port: u16) -> Option<u16> {
+        let closed = self.conditions().closed_ports.as_deref()?;
+        if !closed.targets.is_empty() || closed.default_target.is_some() {
+            return match route_port {
+                0 => closed.default_target,
+                port => closed.targets.contains(&port).then_some(port),
+            };
+        }
+        // Only workers know the default port, which depends on the image. It is the port that nothing else names.
+        let mut published = service.ports.iter().chain(&service.spec.task.host_ports);
+        let is_named = published
+            .any(|port| (port.protocol, port.target) == (Protocol::Tcp, closed.first))
+            || service.routes().iter().any(|route| route.port == closed.first);
+        if route_port == closed.first || (route_port == 0 && !is_named) {
+            return Some(closed.first);
+        }
+        // Workers before 0.4.0 report only the first closed port, but a complete list of open ports reveals the others.
+        let is_complete = closed.open.len() < MAX_OPEN_PORTS && !closed.is_loopback_only;
+        (is_complete && route_port != 0 && !closed.open.contains(&route_port)).then_some(route_port)
     }
 }

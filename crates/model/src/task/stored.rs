@@ -1,4 +1,4 @@
-//! The stored form of tasks: flat, whatever their form in memory is.
+//! The positional layout of a task, which is frozen. Newer fields are stored in the extension of `format::bulk`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -126,6 +126,7 @@ impl<'de> Deserialize<'de> for TaskStatus {
                 message: stored.message,
                 error: stored.error,
                 exit_code: stored.exit_code,
+                ..Details::default()
             }),
         })
     }

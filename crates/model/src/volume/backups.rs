@@ -5,9 +5,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::Outcome;
 use super::change::PartAt;
-use super::{Outcome, unset};
 use crate::id::{NodeId, TaskId};
+use crate::is_default;
 
 /// Each check reads one of so many parts of a repository.
 pub const CHECK_SUBSETS: u32 = 20;
@@ -18,24 +19,24 @@ const NEWEST_KEPT: u32 = 5;
 #[serde(default, deny_unknown_fields)]
 pub struct Backups {
     /// When the first one was due; 0: none was yet.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub since_ms: u64,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub run: Option<Run>,
     /// The newest good one.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub last: Option<Backup>,
     /// How the last try ended.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub backed_up: Option<Outcome>,
     /// How the last check or trial restore ended.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub checked: Option<Outcome>,
     /// That was a trial restore.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub verified: bool,
     /// So many checks went well: the next one reads the next subset.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub checks: u32,
 }
 
@@ -49,16 +50,16 @@ pub struct Run {
     pub node: NodeId,
     pub begun_at_ms: u64,
     /// Makes the dump.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub task: Option<TaskId>,
     /// The part is closed meanwhile.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub stops: bool,
     /// All members of its backup set, this part included. It is empty if the part is backed up alone.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub set: Vec<PartAt>,
     /// Tasks will be stopped for this backup or its set, but not before the node has opened the repositories.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_repository: bool,
 }
 

@@ -10,8 +10,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Part, unset};
+use super::Part;
 use crate::id::NodeId;
+use crate::is_default;
 use crate::mutants::{Mutant, is};
 use crate::state::State;
 
@@ -36,24 +37,24 @@ pub struct SecondCopy {
     /// When it got this state.
     pub since_ms: u64,
     /// The home enforces the lease before it reports the copy as current.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub leased: bool,
     /// It was current under this ticket.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub confirmed: bool,
     /// Earlier epochs on its node that it goes on from, until it is current.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub continues: Vec<u64>,
     /// The number of the [`super::restoring::Aside`] that their writable data becomes; 0: none.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub sets_aside: u64,
     /// Why data does not get there.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub trouble: Option<String>,
     /// The home says that its own file system has I/O errors.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub home_failed: bool,
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub takeover: Option<Takeover>,
 }
 
@@ -77,10 +78,10 @@ pub struct Takeover {
     pub begun_at_ms: u64,
     pub cause: Cause,
     /// A user has accepted what a late copy lacks.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub accepts_loss: bool,
     /// The node of the copy has done its waiting.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub ready: bool,
 }
 

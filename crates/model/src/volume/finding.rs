@@ -1,12 +1,11 @@
 //! Which part of a volume a task gets, and where that is.
 
-use crate::fit::{self, Seeker};
+use crate::fit::Seeker;
 use crate::id::{NodeId, ServiceId};
 use crate::service::Service;
 use crate::spec::{MountKind, TaskSpec};
 use crate::state::State;
 use crate::task::Task;
-use crate::understanding::{KNOWS_VOLUMES, is_understood};
 use crate::volume::{Part, PartName, Per, Volume};
 
 impl State {
@@ -85,7 +84,7 @@ impl State {
         if wanted == 0 {
             return false;
         }
-        let room = self.node(node).and_then(|node| node.description.volume_room());
+        let room = self.node(node).and_then(|node| node.description.worker.volume_capacity_bytes);
         room.is_some_and(|room| self.volume_bytes(node) + u128::from(wanted) > u128::from(room))
     }
 
@@ -104,19 +103,6 @@ impl State {
         };
         self.has_had_protection()
             && spec.volumes().filter_map(|name| self.volume(name)).any(is_btrfs)
-    }
-
-    /// In the middle of an upgrade, only workers that do not know volumes as objects could take the tasks. They do
-    /// so if new volumes are folders of nodes, as those workers make them.
-    pub fn suits_older_workers(&self, spec: &TaskSpec) -> bool {
-        let takes = self.nodes().filter(|node| {
-            let is_fit = fit::unusable(node).is_none() && spec.placement.admits(node);
-            is_fit && is_understood(node, spec)
-        });
-        let mut takes = takes.map(|node| node.description.understands()).peekable();
-        !self.uses_volume_objects(spec)
-            && takes.peek().is_some()
-            && takes.all(|understands| understands < KNOWS_VOLUMES)
     }
 
     /// The part that a task gets, whichever node it is on; none where nodes have their own.

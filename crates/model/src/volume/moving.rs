@@ -8,8 +8,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::protection::Form;
-use super::{Part, PartName, Volume, unset};
+use super::{Part, PartName, Volume};
 use crate::id::NodeId;
+use crate::is_default;
 use crate::state::State;
 use crate::task::Task;
 
@@ -23,16 +24,16 @@ pub struct Transfer {
     pub epoch: u64,
     pub begun_at_ms: u64,
     /// Nobody begins with the part any more.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub closed: bool,
     /// What is brought in, instead of the part's own data.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub source: Option<Source>,
     /// How the copy there is stored, as in [`Part::form`].
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub form: Option<Form>,
     /// A live import has copied what there was, and waits until a user closes it.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_finish: bool,
 }
 

@@ -5,8 +5,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::backups::Keep;
-use super::{Part, PartName, Per, Volume, VolumeSpec, unset};
+use super::{Part, PartName, Per, Volume, VolumeSpec};
 use crate::cluster::Secret;
+use crate::is_default;
 
 /// What a second copy may lack unless its volume says otherwise.
 pub const MAX_LOSS_MS: u64 = 30_000;
@@ -21,27 +22,27 @@ pub const BTRFS_SIZE_MIN: u64 = 128 << 20;
 #[serde(default, deny_unknown_fields)]
 pub struct Protection {
     /// Each part has a copy on another node.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub second_copy: bool,
     /// 0: [`MAX_LOSS_MS`].
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub max_loss_ms: u64,
     /// From before updates; see [`Protection::snapshots_kept`].
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub snapshots: Option<u32>,
     /// 0: backups are made only when asked for.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub backup_every_ms: u64,
     /// None: [`Keep::USUAL`].
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub backup_keep: Option<Keep>,
     /// Runs in the task; its output is the backup.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub backup_command: String,
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub restore_command: String,
     /// Tasks are off while files that are not on btrfs are read.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub backup_stop: bool,
 }
 
@@ -58,36 +59,36 @@ pub enum Form {
 #[serde(default, deny_unknown_fields)]
 pub struct DataSettings {
     /// Below it are the repositories, as restic names them. Empty: there are no backups.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub backup_to: String,
     /// Name of a secret with lines `KEY=VALUE`; may be empty.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub backup_credentials: String,
     /// The passwords of all repositories follow from it. It comes with the first target and never changes.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub backup_key: Option<Secret>,
     /// Workers and the state's repository have derived passwords. Until this is set, both use the key itself, as in
-    /// 0.3.0. It is never unset, so that a worker cannot obtain the key by causing a failure.
-    #[serde(skip_serializing_if = "unset")]
+    /// 0.3.0. It is never so that a worker cannot obtain the key by causing a failure.
+    #[serde(skip_serializing_if = "is_default")]
     pub separate_passwords: bool,
     /// The dates of the recoveries that led to this cluster, the oldest first; see [`super::backup_hosts`].
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub recoveries_ms: Vec<u64>,
     /// New volumes have one unless they say otherwise.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub second_copy: bool,
     /// When the state was last stored at this target; 0: never.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub state_backup_at_ms: u64,
     /// Of the last try.
-    #[serde(skip_serializing_if = "unset")]
+    #[serde(skip_serializing_if = "is_default")]
     pub state_backup_error: Option<String>,
 }
 
 impl Protection {
     /// Earlier releases can read such a volume.
     pub fn is_none(&self) -> bool {
-        unset(self)
+        is_default(self)
     }
 
     pub fn max_loss_ms(&self) -> u64 {
@@ -175,11 +176,6 @@ impl Part {
 }
 
 impl DataSettings {
-    /// 0.3.0 cannot read these settings.
-    pub(crate) fn needs_tenth_format(&self) -> bool {
-        self.separate_passwords || !self.recoveries_ms.is_empty()
-    }
-
     /// Of the backups of a part. It has the volume's name, so a volume that is made anew finds those of the last one.
     pub fn part_repository(&self, volume: &str, part: PartName) -> String {
         repository(&self.backup_to, &format!("volumes/{volume}/{part}"))

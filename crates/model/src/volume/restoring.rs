@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::change::PartAt;
 use super::protection::Form;
-use super::{Outcome, PartCopy, PartName, unset};
+use super::{Outcome, PartCopy, PartName};
 use crate::id::{NodeId, ServiceId};
+use crate::is_default;
 
 /// So long what was set aside stays.
 pub const ASIDE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
@@ -57,16 +58,16 @@ pub struct Restore {
     /// Of the copy that gets the data; the part's own if it changes in place.
     pub epoch: u64,
     /// Of that copy.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub form: Option<Form>,
     /// The number for what the part holds now; 0: nothing is set aside.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub sets_aside: u64,
     /// The part has no other data, so a try that fails is repeated.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub is_needed: bool,
     /// Empty unless other parts are restored together with this one.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub set: RestoreSet,
 }
 
@@ -82,7 +83,7 @@ pub struct RestoreSet {
     /// The copy of this part is complete, and waits for the others.
     pub is_staged: bool,
     /// This restore undoes that of a failed set, and is retried until it works. The part then gets this outcome.
-    #[serde(default, skip_serializing_if = "unset")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub undoes: Option<Outcome>,
 }
 

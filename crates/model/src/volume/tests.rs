@@ -2,13 +2,14 @@ use std::sync::Arc;
 
 use super::moving::Copied;
 use super::{Part, PartName, Per, VolumeSpec};
+use crate::ClusterVersion;
 use crate::apply::tests::fixture::{Fixture, WEB, new_task, spec};
+use crate::command::ServiceWrite;
 use crate::command::{Change, Command, NewVolume, Refusal, Reply, ServiceChange};
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::spec::{Mode, Mount, MountKind, ServiceSpec, VolumeMount};
-use crate::state::State;
+use crate::spec::{Mode, Mount, MountKind, ServiceSpec};
 use crate::task::{Desired, Observed};
-use crate::understanding::UNDERSTANDS;
+use crate::testing::round_trip;
 
 const SLOT_1: PartName = PartName::Slot(1);
 
@@ -28,13 +29,13 @@ fn create(
     let spec = VolumeSpec { per, ..VolumeSpec::default() };
     let service = ServiceChange::Create { id, spec: Arc::new(with_volume(name)) };
     let volumes = vec![NewVolume { name: "data".into(), spec }];
-    fixture.apply(Command::WriteService { volumes, contents: Vec::new(), service, at_ms: 3 })
+    fixture.apply(Command::from(ServiceWrite { volumes, ..ServiceWrite::new(service, 3) }))
 }
 
 fn hello(fixture: &mut Fixture, node: u64) {
     let id = NodeId(node);
     let mut description = fixture.state.node(id).expect("known").description.clone();
-    description.set_understands(UNDERSTANDS);
+    description.worker.version = ClusterVersion::CURRENT;
     let description = Box::new(description);
     fixture.apply(Command::NodeReady { id, description, at_ms: 2 }).expect("ready");
 }
@@ -184,7 +185,7 @@ fn a_size_that_no_disk_has_is_refused_at_once() {
     fixture.apply(update("data", 100 << 20)).expect("it has no data yet");
     fixture.running(10, 1, 1);
     let mut description = fixture.state.node(NodeId(1)).expect("known").description.clone();
-    description.set_volume_room(1 << 30);
+    description.worker.volume_capacity_bytes = Some(1 << 30);
     let description = Box::new(description);
     let ready = Command::NodeReady { id: NodeId(1), description, at_ms: 9 };
     fixture.apply(ready).expect("ready");
@@ -202,7 +203,7 @@ fn a_job_that_reads_the_data_is_no_heir() {
     let mut backup = with_volume("backup");
     backup.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 1 };
     let (id, spec) = (ServiceId(2), Arc::new(backup));
-    fixture.apply(Command::CreateService { id, spec, at_ms: 9 }).expect("created");
+    fixture.apply(Command::create_service(id, spec, 9)).expect("created");
     let tasks = vec![new_task(1, Desired::Running)];
     let (service, revision, base) = (id, 1, TaskId(20));
     assert!(fixture.change(Change::CreateTasks { service, revision, base, tasks }));
@@ -394,7 +395,7 @@ fn a_refused_service_leaves_no_volume() {
     let volumes = vec![NewVolume { name: "other".into(), spec: VolumeSpec::default() }];
     // The name is taken.
     fixture
-        .apply(Command::WriteService { volumes, contents: Vec::new(), service, at_ms: 3 })
+        .apply(Command::from(ServiceWrite { volumes, ..ServiceWrite::new(service, 3) }))
         .expect_err("refused");
     assert_eq!(fixture.state.volume("other"), None);
 }
@@ -410,7 +411,7 @@ fn a_service_is_replaced_as_if_it_was_removed_and_another_created() {
         let volumes = ["data", "more"]
             .map(|name| NewVolume { name: name.into(), spec: VolumeSpec::default() });
         let (volumes, contents) = (volumes.into(), Vec::new());
-        Command::WriteService { volumes, contents, service, at_ms: 9 }
+        Command::from(ServiceWrite { volumes, contents, ..ServiceWrite::new(service, 9) })
     };
     let after = |commands: &[Command]| {
         let mut state = fixture.state.clone();
@@ -423,7 +424,6 @@ fn a_service_is_replaced_as_if_it_was_removed_and_another_created() {
     let create = write(ServiceChange::Create { id, spec: spec.clone() });
     let replace = write(ServiceChange::Replace { old: WEB, version, id, spec });
     assert_eq!(after(std::slice::from_ref(&replace)), after(&[remove, create]));
-    assert_eq!(replace.set(), 6);
 }
 
 #[test]
@@ -431,30 +431,9 @@ fn a_volume_is_stored_by_name_and_comes_back() {
     let mut fixture = fixture();
     fixture.running(10, 1, 1);
     move_to(&mut fixture, Some(2)).expect("begun");
-    let bytes = postcard::to_allocvec(&fixture.state).expect("encoded");
-    assert_eq!(postcard::from_bytes::<State>(&bytes).expect("decoded"), fixture.state);
+    assert_eq!(round_trip(&fixture.state), fixture.state);
     for part in [SLOT_1, PartName::All, PartName::Node(NodeId(u64::MAX)), PartName::Node(NodeId(0))]
     {
         assert_eq!(part.to_string().parse(), Ok(part));
     }
-}
-
-#[test]
-fn volumes_are_plain_folders_for_as_long_as_only_older_workers_could_have_them() {
-    let mut fixture = Fixture::default();
-    let mut spec = with_volume("web").task;
-    assert!(!fixture.state.suits_older_workers(&spec), "nobody waits for anything");
-    fixture.join(NodeId(1));
-    fixture.join(NodeId(2));
-    assert!(fixture.state.suits_older_workers(&spec));
-    hello(&mut fixture, 2);
-    assert!(!fixture.state.suits_older_workers(&spec));
-    // The upgraded one is not for these tasks.
-    let others = format!("node.id!={}", NodeId(2));
-    spec.placement.constraints = vec![others.parse().expect("a constraint")];
-    assert!(fixture.state.suits_older_workers(&spec));
-    // These tasks need a newer worker anyway.
-    let whole = VolumeMount { no_copy: true, ..VolumeMount::default() };
-    spec.container.options.volume_mounts = [("/data".to_owned(), whole)].into();
-    assert!(!fixture.state.suits_older_workers(&spec));
 }

@@ -3,9 +3,12 @@
 
 use std::sync::Arc;
 
+use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::node::NodeDescription;
 use cluster_model::spec::{Mode, PortSpec, Resources, ServiceSpec};
 use cluster_model::task::Moved;
+use cluster_model::testing::round_trip;
 use cluster_model::{
     Availability, Change, Command, Desired, NewTask, NodeId, NodeSpec, Observed, Reason, ServiceId,
     State, StatusReport, Task, TaskId, endpoint,
@@ -79,7 +82,7 @@ fn change() -> impl Strategy<Value = Change> {
         6 => (task(), node()).prop_map(|(task, node)| Change::Assign { task, node }),
         4 => (task(), desired(), reason())
             .prop_map(|(task, desired, reason)| Change::SetDesired { task, desired, reason }),
-        1 => task().prop_map(|task| Change::Explain { task, message: "no room".into() }),
+        1 => task().prop_map(|task| Change::Explain { reason: Default::default(), task, message: "no room".into() }),
         1 => task().prop_map(|task| Change::Delete { task }),
         1 => task().prop_map(|task| Change::Lose { task }),
         1 => (node(), 0u64..80).prop_map(|(node, version)| Change::NodeDown {
@@ -102,16 +105,10 @@ fn command() -> impl Strategy<Value = Command> {
     });
     prop_oneof![
         3 => (service(), 0u64..3, 0u64..3, 8u16..11).prop_map(|(id, name, memory, port)| {
-            Command::CreateService { id, spec: spec(name, memory, port, 0), at_ms: 1 }
+            Command::create_service(id, spec(name, memory, port, 0), 1)
         }),
         3 => (service(), 0u64..80, 0u64..3, 0u64..3, 8u16..11, 0u64..3).prop_map(
-            |(id, version, name, memory, port, force)| Command::UpdateService {
-                id,
-                version,
-                spec: spec(name, memory, port, force),
-                at_ms: 1,
-                give_up: vec![],
-            }
+            |(id, version, name, memory, port, force)| Command::update_service(id, version, spec(name, memory, port, force), 1)
         ),
         1 => service().prop_map(|id| Command::RemoveService { id, at_ms: 1, version: None }),
         3 => (node(), 0u64..4).prop_map(|(id, name)| Command::RegisterNode {
@@ -146,14 +143,25 @@ fn command() -> impl Strategy<Value = Command> {
 /// Names versions that exist often enough for updates to be taken.
 fn aim(state: &State, command: Command, honest: bool) -> Command {
     match command {
-        Command::UpdateService { id, version, spec, at_ms, give_up } if honest => {
+        Command::WriteService(write) if honest => {
+            let ServiceWrite {
+                change: ServiceChange::Update { id, version, spec, give_up },
+                at_ms,
+                ..
+            } = *write
+            else {
+                return Command::WriteService(write);
+            };
             let service = state.service(id);
             let version = service.map_or(version, |service| service.version);
             let mut spec = (*spec).clone();
             if let Some(service) = service {
                 spec.name = service.spec.name.clone();
             }
-            Command::UpdateService { id, version, spec: Arc::new(spec), at_ms, give_up }
+            Command::from(ServiceWrite::new(
+                ServiceChange::Update { id, version, spec: Arc::new(spec), give_up },
+                at_ms,
+            ))
         }
         Command::UpdateNode { id, version, spec, at_ms } if honest => {
             let version = state.node(id).map_or(version, |node| node.version);
@@ -231,7 +239,7 @@ proptest! {
             check(&before, &state, index);
             taken.push(command);
             if index == 40 {
-                snapshot = Some(postcard::to_allocvec(&state).expect("encodes"));
+                snapshot = Some(round_trip(&state));
             }
         }
         let replay = |mut state: State, from: usize| {
@@ -241,12 +249,10 @@ proptest! {
             state
         };
         prop_assert_eq!(&replay(State::default(), 0), &state, "the same log, another state");
-        if let Some(bytes) = snapshot {
-            let read: State = postcard::from_bytes(&bytes).expect("decodes");
+        if let Some(read) = snapshot {
             prop_assert_eq!(&replay(read, 40), &state, "snapshot and tail, another state");
         }
-        let bytes = postcard::to_allocvec(&state).expect("encodes");
-        let read: State = postcard::from_bytes(&bytes).expect("decodes");
+        let read = round_trip(&state);
         prop_assert_eq!(&read, &state, "indexes drifted from the tables");
     }
 }

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
+use cluster_model::ClusterVersion;
 use cluster_model::alerts::Kind;
 use cluster_model::task::Moved;
-use cluster_model::understanding::KNOWS_ROLLOUT_GATES;
 use cluster_model::{
     Desired, Observed, Reason, RolloutKind, RolloutState, Service, State, Task, TaskId,
 };
@@ -144,7 +144,7 @@ impl Memory {
                 // Older workers report a task as ready before they have checked its ports.
                 let node = task.node.and_then(|node| state.node(node));
                 self.has_listened = !task.open_ports().is_empty()
-                    && node.is_some_and(|it| it.description.understands() >= KNOWS_ROLLOUT_GATES);
+                    && node.is_some_and(|it| it.supports(ClusterVersion::V0_4));
             }
             return None;
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use cluster_model::understanding::KNOWS_BACKUP_SETS;
+use cluster_model::ClusterVersion;
 use cluster_model::volume::backups::{Run, Work};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::restoring::Restore;
@@ -92,5 +92,5 @@ fn is_of_one_moment(volume: &Volume, part: &Part) -> bool {
 }
 
 fn knows_sets(state: &State, node: NodeId) -> bool {
-    state.node(node).is_some_and(|node| node.description.understands() >= KNOWS_BACKUP_SETS)
+    state.node(node).is_some_and(|node| node.supports(ClusterVersion::V0_4))
 }

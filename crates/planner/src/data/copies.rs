@@ -1,7 +1,7 @@
 //! Placement of second copies. A copy on an unsuitable node is kept until its replacement is current.
 
+use cluster_model::ClusterVersion;
 use cluster_model::mutants::{Mutant, is};
-use cluster_model::understanding::KNOWS_REPLACEMENTS;
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::volume::copies::{CopyState, REPLACE_AFTER_MS, SecondCopy};
 use cluster_model::volume::{Part, Volume};
@@ -81,7 +81,7 @@ fn needs_copy(volume: &Volume, part: &Part) -> bool {
 /// node may return with the only data that is left.
 fn copy_to_replace<'a>(plan: &Plan<'_>, part: &'a Part, node: NodeId) -> Option<&'a SecondCopy> {
     let home = plan.state.node(part.home)?;
-    if home.description.understands() < KNOWS_REPLACEMENTS || is(Mutant::CopyDroppedEarly) {
+    if !home.supports(ClusterVersion::V0_4) || is(Mutant::CopyDroppedEarly) {
         return None;
     }
     part.second.as_ref().filter(|second| second.node != node)
@@ -100,7 +100,7 @@ fn must_go(plan: &Plan<'_>, group: &Group, second: &SecondCopy) -> bool {
     let never_fills = !second.is_whole() && keeps_failing(plan, second);
     is_silent(plan, node)
         || never_fills
-        || !second.is_whole() && node.description.lacks_btrfs()
+        || !second.is_whole() && node.description.worker.lacks_btrfs
         || node.spec.availability == Availability::Drain
         || !group.admits(&plan.state, node)
 }
@@ -159,7 +159,7 @@ fn choose(state: &State, group: &Group, home: NodeId, tried: &[NodeId]) -> Optio
 
 /// Why a part has no second copy although its volume asks for one.
 pub fn why_none(state: &State, volume: &Volume, part: &Part) -> Option<&'static str> {
-    let lacks_btrfs = |node: &Node| node.description.lacks_btrfs();
+    let lacks_btrfs = |node: &Node| node.description.worker.lacks_btrfs;
     let others = || state.nodes().filter(|node| node.id != part.home);
     (volume.spec.protection.second_copy && part.second.is_none()).then(|| match part {
         _ if state.is_away(part) => "its home is down",

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::ops::Bound;
 
+use cluster_model::ClusterVersion;
 use cluster_model::fit;
 use cluster_model::spec::{Strategy, TaskSpec};
-use cluster_model::understanding::encrypts;
 use cluster_model::{Node, NodeId, Service, State, Task};
 
 use super::candidate::Candidate;
@@ -56,7 +56,7 @@ pub(super) fn suits(state: &State, group: &Group<'_>) -> bool {
         && placement.spread_over.is_empty()
         && placement.affinities.is_empty()
         && !fit::has_extras(group.spec)
-        && group.spec.needs() == 0
+        && group.spec.min_worker_version() == ClusterVersion::V0_1
         && !group.spec.uses_volumes()
         && group.tasks.iter().all(|task| task.extras.target.is_none())
         && strategy(state, group.spec) == Strategy::Spread
@@ -279,6 +279,6 @@ impl Emptiest<'_> {
         let candidate = &self.seen[seen.place];
         fit::unmet(candidate.node, spec).is_none()
             && candidate.room(spec).is_none()
-            && (!is_encrypted || encrypts(candidate.node))
+            && (!is_encrypted || candidate.node.description.worker.encryption.is_some())
     }
 }

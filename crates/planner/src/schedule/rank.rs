@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use cluster_model::ClusterVersion;
 use cluster_model::spec::{AffinityTarget, Placement, Resources, Strategy};
 use cluster_model::{NodeId, ServiceId, State, TaskId, TaskSpec, fit};
 
@@ -92,7 +93,10 @@ impl<'a> Ranking<'a> {
         };
         let Placement { constraints, spread_over: levels, .. } = &spec.placement;
         let mut meets = classes.meet(constraints, nodes);
-        if spec.needs() > 0 || state.is_encrypted(spec) || state.uses_volume_objects(spec) {
+        if spec.min_worker_version() > ClusterVersion::V0_1
+            || state.is_encrypted(spec)
+            || state.uses_volume_objects(spec)
+        {
             for (meets, candidate) in meets.iter_mut().zip(nodes) {
                 *meets = *meets && fit::beyond(state, candidate.node, spec).is_none();
             }

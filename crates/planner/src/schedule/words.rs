@@ -2,19 +2,56 @@
 //! text says what is asked for and how much there is.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cluster_model::fit::{self, Obstacle, Seeker};
 use cluster_model::spec::Resources;
+use cluster_model::task::PendingReason;
 use cluster_model::volume::Part;
 use cluster_model::{Node, State};
 
 use super::candidate::Candidate;
 
 /// How every explanation of a task without a node begins.
-pub(super) const NOWHERE: &str = "no suitable node";
+const NOWHERE: &str = "no suitable node";
 
 /// Of a task whose predecessor could not even start.
 pub(super) const HELD: &str = "waits before the next attempt";
+
+/// The scheduler's reason and message for a task that gets no node.
+#[derive(Clone)]
+pub(super) struct Explanation {
+    pub reason: PendingReason,
+    pub message: Arc<str>,
+    /// The message has numbers of nodes and free capacities, which change often.
+    has_counts: bool,
+}
+
+impl Explanation {
+    pub fn new(reason: PendingReason, message: impl Into<Arc<str>>) -> Self {
+        Self { reason, message: message.into(), has_counts: false }
+    }
+
+    /// The two texts differ at most in amounts of room, which change with every task that comes or
+    /// goes: writing each would fill the log with them. A request returns the present ones.
+    pub fn is_equivalent_to(&self, stored: &str) -> bool {
+        let is_kept = |c: &char| !c.is_ascii_digit() && *c != '.';
+        *self.message == *stored
+            || self.has_counts
+                && stored.chars().filter(is_kept).eq(self.message.chars().filter(is_kept))
+    }
+}
+
+fn pending_reason(obstacle: Obstacle) -> PendingReason {
+    use Obstacle::*;
+    match obstacle {
+        Volume | VolumeMoves | VolumeRoom | NoBtrfs | RollbackFailed => PendingReason::Volume,
+        Cpu | Memory | Generic(_) | Promised | NetworkFull => PendingReason::Resources,
+        Constraint(_) | MaxPerNode | HostPort(_) | Published(_) => PendingReason::Placement,
+        Down | Drained | Paused | Unknown | Unhealthy => PendingReason::Nodes,
+        Target | Older | NoRouter | NoNetworkOwner | NoEncryption => PendingReason::Other,
+    }
+}
 
 /// How a part whose home is away can come back.
 fn next_for_data(state: &State, part: &Part) -> Option<&'static str> {
@@ -39,11 +76,14 @@ fn next_for_data(state: &State, part: &Part) -> Option<&'static str> {
 }
 
 /// Counts what speaks against each node. Equal situations give equal texts.
-pub(super) fn nowhere(state: &State, seeker: Seeker<'_>, nodes: &[Candidate<'_>]) -> String {
+pub(super) fn nowhere(state: &State, seeker: Seeker<'_>, nodes: &[Candidate<'_>]) -> Explanation {
     let unbound = without_leaving_data(state, seeker);
     let tally = Tally::of(unbound.as_ref().unwrap_or(state), seeker, nodes);
     if nodes.is_empty() && seeker.task.extras.target.is_none() {
-        return format!("{NOWHERE}: the cluster has no workers");
+        return Explanation::new(
+            PendingReason::Nodes,
+            format!("{NOWHERE}: the cluster has no workers"),
+        );
     }
     let parts = tally.nodes.iter().map(|(obstacle, nodes)| tally.part(*obstacle, nodes.len()));
     let alone = seeker.task.extras.target.map(|target| match state.node(target) {
@@ -72,7 +112,14 @@ pub(super) fn nowhere(state: &State, seeker: Seeker<'_>, nodes: &[Candidate<'_>]
     let (first, then) = if unbound.is_some() { (parts, volumes) } else { (volumes, parts) };
     let reasons = alone.into_iter().chain(first).chain(way).chain(then);
     let parts: Vec<String> = reasons.chain(join).collect();
-    format!("{NOWHERE}: {}", parts.join("; "))
+    let of_data = state.volume_homes(seeker).next().map(|_| PendingReason::Volume);
+    let reason =
+        tally.nodes.keys().copied().map(pending_reason).chain(of_data).min().unwrap_or_default();
+    Explanation {
+        reason,
+        message: format!("{NOWHERE}: {}", parts.join("; ")).into(),
+        has_counts: true,
+    }
 }
 
 /// The data of the task has to leave a drained node, and goes wherever the task can: what speaks against other nodes

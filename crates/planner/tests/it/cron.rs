@@ -297,7 +297,7 @@ fn a_forecast_launches_nothing() {
     world.plan();
     assert!(world.state.services().any(|service| service.parent.is_some()), "it was launched");
     let web = Arc::new(spec("web", 1));
-    let command = Command::CreateService { id: ServiceId(99), spec: web, at_ms: world.now_ms };
+    let command = Command::create_service(ServiceId(99), web, world.now_ms);
     let found = forecast(&world.state, &[command], world.now_ms, 7).expect("accepted");
     assert!(!found.truncated, "it comes to rest");
     let names: Vec<&str> = found.started.iter().map(|effect| effect.name.as_str()).collect();

@@ -1,7 +1,8 @@
 //! Explanations, as people read them.
 
+use cluster_model::ClusterVersion;
 use cluster_model::network::{DEFAULT, NetworkSpec};
-use cluster_model::understanding::{Encryption, UNDERSTANDS};
+use cluster_model::node::Encryption;
 use cluster_model::{
     Availability, Command, DrainPolicy, NetworkId, NodeId, NodeSpec, Observed, TaskId,
 };
@@ -47,7 +48,7 @@ fn a_spec_that_older_workers_do_not_understand_waits_for_a_newer_one() {
     let mut world = World::with_nodes(2);
     for node in [NodeId(1), NodeId(2)] {
         let mut description = world.state.node(node).expect("known").description.clone();
-        description.set_understands(0);
+        description.worker.version = ClusterVersion(0);
         let (description, at_ms) = (Box::new(description), world.now_ms);
         world.apply(Command::NodeReady { id: node, description, at_ms }).expect("ready");
     }
@@ -65,7 +66,7 @@ fn a_spec_that_older_workers_do_not_understand_waits_for_a_newer_one() {
     assert_eq!(said.remedies[0], "upgrade the worker of node-1");
 
     let mut description = world.state.node(NodeId(2)).expect("known").description.clone();
-    description.set_understands(UNDERSTANDS);
+    description.worker.version = ClusterVersion::CURRENT;
     let (description, at_ms) = (Box::new(description), world.now_ms);
     world.apply(Command::NodeReady { id: NodeId(2), description, at_ms }).expect("ready");
     world.settle();
@@ -95,7 +96,7 @@ fn a_task_of_an_encrypted_network_waits_for_a_node_that_encrypts() {
 
     let mut description = world.state.node(NodeId(2)).expect("known").description.clone();
     let public_key = "ab".repeat(32);
-    description.set_encryption(Some(&Encryption { public_key, by_kernel: false }));
+    description.worker.encryption = Some(Encryption { public_key, by_kernel: false });
     let (description, at_ms) = (Box::new(description), world.now_ms);
     world.apply(Command::NodeReady { id: NodeId(2), description, at_ms }).expect("ready");
     world.settle();

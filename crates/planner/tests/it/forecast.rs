@@ -27,7 +27,7 @@ fn update(world: &World, id: ServiceId, edit: impl FnOnce(&mut ServiceSpec)) -> 
     let mut spec = (*service.spec).clone();
     edit(&mut spec);
     let (version, spec) = (service.version, Arc::new(spec));
-    Command::UpdateService { id, version, spec, at_ms: world.now_ms, give_up: vec![] }
+    Command::update_service(id, version, spec, world.now_ms)
 }
 
 fn counts(forecast: &Forecast) -> [usize; 5] {
@@ -45,8 +45,7 @@ fn a_new_service_is_started_as_far_as_there_is_room() {
     let world = World::with_nodes(2);
     let mut spec = spec("web", 5);
     spec.task.reservations.memory_bytes = 500 * MIB;
-    let command =
-        Command::CreateService { id: ServiceId(9), spec: Arc::new(spec), at_ms: world.now_ms };
+    let command = Command::create_service(ServiceId(9), Arc::new(spec), world.now_ms);
     let found = ask(&world, &command);
     assert_eq!(counts(&found), [4, 0, 0, 0, 1]);
     assert!(found.pending[0].why.contains("insufficient memory"), "{found:?}");
@@ -141,7 +140,7 @@ fn a_job_runs_to_its_end_and_schedules_do_not_launch() {
     let mut job = spec("job", 0);
     job.mode = Mode::ReplicatedJob { completions: 5, max_concurrent: 2 };
     let at_ms = world.now_ms;
-    let command = Command::CreateService { id: ServiceId(9), spec: Arc::new(job.clone()), at_ms };
+    let command = Command::create_service(ServiceId(9), Arc::new(job.clone()), at_ms);
     assert_eq!(counts(&ask(&world, &command)), [5, 0, 0, 0, 0]);
     job.job.schedule = Some(cluster_model::spec::Schedule {
         cron: "* * * * *".into(),
@@ -151,7 +150,7 @@ fn a_job_runs_to_its_end_and_schedules_do_not_launch() {
         keep_succeeded: 3,
         keep_failed: 1,
     });
-    let command = Command::CreateService { id: ServiceId(9), spec: Arc::new(job), at_ms };
+    let command = Command::create_service(ServiceId(9), Arc::new(job), at_ms);
     assert_eq!(ask(&world, &command), Forecast::default());
 }
 
@@ -162,7 +161,7 @@ fn several_changes_are_planned_together() {
     let create = |id: u64, name: &str| {
         let mut spec = spec(name, 1);
         spec.task.reservations.memory_bytes = 700 * MIB;
-        Command::CreateService { id: ServiceId(id), spec: Arc::new(spec), at_ms: world.now_ms }
+        Command::create_service(ServiceId(id), Arc::new(spec), world.now_ms)
     };
     let commands = [create(91, "a"), create(92, "b"), create(93, "c")];
     let found = forecast(&world.state, &commands, world.now_ms, 7).expect("accepted");

@@ -1,15 +1,18 @@
 //! Rollout gates: their requirements, and rollouts of tasks that run long before they are ready.
 
 use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::ingress::{Route, Routing};
 use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::spec::{FailureAction, Mode, Order, PortSpec, UpdatePolicy};
-use cluster_model::task::condition::{FAILED_GATE, WAS_READY};
 use cluster_model::{
     Availability, Command, Desired, Observed, RolloutState, ServiceId, StatusReport,
 };
 
 use crate::world::{CRASH, UNREADY, World, spec};
+
+const FAILED_GATE: &str = "ended before it had been ready for the update's monitor time";
+const WAS_READY: &str = "was ready before it failed";
 
 fn world(replicas: u32, update: UpdatePolicy) -> (World, ServiceId) {
     let mut world = World::with_nodes(2);
@@ -30,7 +33,8 @@ fn report(world: &mut World, web: ServiceId, slot: u32, state: Observed, message
         readiness: task.status.readiness + 1,
         ..StatusReport::new(task.id, state, world.now_ms)
     };
-    let reports = vec![(task.node.expect("a node"), report)];
+    let reports =
+        vec![(task.node.expect("a node"), cluster_model::testing::with_conditions(report))];
     world.apply(Command::RecordStatus { reports }).expect("recorded");
 }
 
@@ -81,14 +85,10 @@ fn an_earlier_task_without_conditions_does_not_prove_that_a_check_works() {
 fn an_unused_published_port_does_not_exempt_the_default_port_of_a_route() {
     let (mut world, web, mut spec) = (World::with_nodes(1), ServiceId(1), spec("web", 1));
     spec.ports = vec![PortSpec::new(9229, 9229)];
-    let create = Command::WriteRoutedService {
-        volumes: Vec::new(),
-        contents: Vec::new(),
-        service: ServiceChange::Create { id: web, spec: spec.into() },
-        after: Vec::new(),
-        routing: Routing { routes: vec![Route::new("example.com")], scaling: None },
-        at_ms: 0,
-    };
+    let create = Command::from(ServiceWrite {
+        routing: Some(Routing { routes: vec![Route::new("example.com")], scaling: None }),
+        ..ServiceWrite::new(ServiceChange::Create { id: web, spec: spec.into() }, 0)
+    });
     world.apply(create).expect("created");
     world.settle();
     let closed = "port 9229 is published, but nothing listens on it (its programs listen on 3000)";

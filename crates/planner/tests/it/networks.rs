@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use cluster_model::ClusterVersion;
 use cluster_model::network::{DEFAULT, NetworkSpec};
 use cluster_model::spec::Attachment;
-use cluster_model::understanding::UNDERSTANDS;
 use cluster_model::{Command, NetworkId, NodeId, Observed, ServiceId};
 use cluster_planner::explain;
 
@@ -17,8 +17,8 @@ fn world(nodes: u64, subnet: &str) -> World {
     let mut world = World::with_nodes(nodes);
     for node in 1..=nodes {
         let mut description = world.state.node(NodeId(node)).expect("known").description.clone();
-        description.set_understands(UNDERSTANDS);
-        description.set_mtu(1500);
+        description.worker.version = ClusterVersion::CURRENT;
+        description.worker.mtu = Some(1500);
         let (id, at_ms) = (NodeId(node), world.now_ms);
         let ready = Command::NodeReady { id, description: Box::new(description), at_ms };
         world.apply(ready).expect("ready");

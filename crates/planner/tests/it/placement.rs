@@ -255,7 +255,7 @@ fn a_port_is_published_or_the_hosts_but_not_both() {
         world.create(1, first.clone());
         let (id, at_ms) = (ServiceId(2), world.now_ms);
         let spec = std::sync::Arc::new(second.clone());
-        let refused = world.apply(Command::CreateService { id, spec, at_ms });
+        let refused = world.apply(Command::create_service(id, spec, at_ms));
         let taken = Refusal::PortTaken { port: 8080, service: first.name.clone() };
         assert_eq!(refused, Err(taken));
     }

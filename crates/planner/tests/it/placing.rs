@@ -305,7 +305,9 @@ fn check_preemption(before: &State, after: &State, changes: &[Change]) {
             wanted.is_some_and(|wanted| wanted < task.desired.min(Desired::Shutdown))
         });
         let alone = changes.iter().all(|change| match change {
-            Change::Explain { task, message } => *task == taker.id || !message.ends_with(&suffix),
+            Change::Explain { task, message, .. } => {
+                *task == taker.id || !message.ends_with(&suffix)
+            }
             _ => true,
         });
         let calm = alone

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::queue::{Condition, Dependency, QUEUED_MAX};
 use cluster_model::secrets::{Content, FileKind, FileUse};
 use cluster_model::spec::{FailureAction, Mode, PortSpec, RestartCondition};
@@ -40,7 +41,10 @@ fn try_queue(
         None => ServiceChange::Create { id, spec },
     };
     let (after, at_ms) = (after.to_vec(), world.now_ms);
-    world.apply(Command::QueueChange { change, volumes: Vec::new(), after, at_ms })
+    world.apply(Command::from(ServiceWrite {
+        after: Some(after),
+        ..ServiceWrite::new(change, at_ms)
+    }))
 }
 
 fn queue_app(world: &mut World, image: &str, after: &[Dependency]) {
@@ -174,7 +178,10 @@ fn a_task_that_goes_on_unhealthy_is_a_failure() {
     world.settle();
     let running = StatusReport::new(world.holder(db, 1).id, Observed::Running, world.now_ms);
     let message = Some("unhealthy: exit code 1".into());
-    let reports = vec![(NodeId(1), StatusReport { message, readiness: 99, ..running })];
+    let reports = vec![(
+        NodeId(1),
+        cluster_model::testing::with_conditions(StatusReport { message, readiness: 99, ..running }),
+    )];
     world.apply(Command::RecordStatus { reports }).unwrap();
     world.settle();
     assert_eq!(failure(&world, "app"), "db is unhealthy in slot 1");
@@ -404,7 +411,7 @@ fn a_forecast_leaves_queued_changes_out() {
     world.settle();
     queue_app(&mut world, "web:1", &[on("job", Condition::Completed)]);
     let spec = Arc::new(spec("other", 1));
-    let create = Command::CreateService { id: ServiceId(2), spec, at_ms: world.now_ms };
+    let create = Command::create_service(ServiceId(2), spec, world.now_ms);
     let forecast = forecast(&world.state, &[create], world.now_ms, 1).unwrap();
     assert_eq!(forecast.started.len(), 1, "{forecast:?}");
 }

@@ -2,7 +2,8 @@
 
 use cluster_model::constraint::{Constraint, Key, Rule};
 use cluster_model::spec::Mode;
-use cluster_model::{Command, Manager, NodeId, ServiceId, State, testing};
+use cluster_model::testing::round_trip;
+use cluster_model::{Command, Manager, NodeId, ServiceId, testing};
 
 use crate::world::{World, spec};
 
@@ -46,7 +47,6 @@ fn new_tasks_follow_a_manager_to_its_next_machine_and_running_ones_stay() {
     assert_eq!(world.spread(everywhere), [1, 0]);
     assert_eq!(world.spread(of_earlier_release), [1, 1]);
 
-    let stored = postcard::to_allocvec(&world.state).unwrap();
-    let read: State = postcard::from_bytes(&stored).unwrap();
+    let read = round_trip(&world.state);
     assert!(read.nodes().eq(world.state.nodes()), "roles are derived again from a snapshot");
 }

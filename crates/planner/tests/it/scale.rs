@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::ingress::{Route, Routing, Scaling};
 use cluster_model::{Command, ServiceId};
 use cluster_planner::scale::{QUIET_MS, STEP_DOWN_MS, Scaler};
@@ -25,14 +26,10 @@ impl Site {
         spec.task.container.image = image.into();
         let scaling = Some(Scaling { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 });
         let mut world = World::with_nodes(3);
-        let create = Command::WriteRoutedService {
-            volumes: Vec::new(),
-            contents: Vec::new(),
-            service: ServiceChange::Create { id: WEB, spec: Arc::new(spec) },
-            after: Vec::new(),
-            routing: Routing { routes: vec![Route::new("example.com")], scaling },
-            at_ms: 0,
-        };
+        let create = Command::from(ServiceWrite {
+            routing: Some(Routing { routes: vec![Route::new("example.com")], scaling }),
+            ..ServiceWrite::new(ServiceChange::Create { id: WEB, spec: Arc::new(spec) }, 0)
+        });
         world.apply(create).expect("created");
         world.settle();
         Self { world, scaler: Scaler::default(), uptime_ms: 0 }

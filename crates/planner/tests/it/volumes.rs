@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use cluster_model::ClusterVersion;
 use cluster_model::spec::{Attachment, Mode, Mount, MountKind, Order, ServiceSpec, UpdatePolicy};
-use cluster_model::understanding::KNOWS_VOLUMES;
 use cluster_model::volume::PartName;
 use cluster_model::{Availability, Command, NodeId, Observed, ServiceId};
 
@@ -242,7 +242,7 @@ fn a_drain_does_not_lead_to_an_empty_folder() {
 #[test]
 fn data_goes_where_the_worker_keeps_parts_apart() {
     let mut world = World::with_nodes(2);
-    equip(&mut world, NodeId(1), |node| node.set_understands(KNOWS_VOLUMES - 1));
+    equip(&mut world, NodeId(1), |node| node.worker.version = ClusterVersion::V0_1);
     world.create_volume("data");
     let db = world.create(1, with_volume("db", 2, "data"));
     world.settle();
@@ -307,7 +307,7 @@ fn volumes_with_a_size_go_where_the_disk_has_room() {
     let mut world = World::with_nodes(3);
     for node in 1..=3 {
         let mut description = world.state.node(NodeId(node)).expect("known").description.clone();
-        description.set_volume_room(100 << 30);
+        description.worker.volume_capacity_bytes = Some(100 << 30);
         let (id, at_ms) = (NodeId(node), world.now_ms);
         world.apply(Command::NodeReady { id, description: Box::new(description), at_ms }).unwrap();
     }

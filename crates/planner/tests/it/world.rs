@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::data::Disks;
+use cluster_model::ClusterVersion;
 use cluster_model::node::NodeDescription;
 use cluster_model::spec::{Disconnect, Mode, Resources, ServiceSpec};
 pub use cluster_model::testing::service as spec;
-use cluster_model::understanding::UNDERSTANDS;
 use cluster_model::volume::VolumeSpec;
 use cluster_model::{
     Availability, Change, Command, NodeId, NodeSpec, Refusal, Reply, Rollout, ServiceId, State,
@@ -121,7 +121,7 @@ impl World {
             healthy: true,
             ..NodeDescription::default()
         };
-        description.set_understands(UNDERSTANDS);
+        description.worker.version = ClusterVersion::CURRENT;
         let command =
             Command::NodeReady { id, description: Box::new(description), at_ms: self.now_ms };
         self.apply(command).expect("ready");
@@ -190,7 +190,7 @@ impl World {
 
     pub fn create(&mut self, id: u64, spec: ServiceSpec) -> ServiceId {
         let id = ServiceId(id);
-        let command = Command::CreateService { id, spec: Arc::new(spec), at_ms: self.now_ms };
+        let command = Command::create_service(id, Arc::new(spec), self.now_ms);
         self.apply(command).expect("created");
         id
     }
@@ -213,14 +213,7 @@ impl World {
         let mut spec = (*service.spec).clone();
         edit(&mut spec);
         let (version, spec) = (service.version, Arc::new(spec));
-        self.apply(Command::UpdateService {
-            id,
-            version,
-            spec,
-            at_ms: self.now_ms,
-            give_up: vec![],
-        })
-        .expect("updated");
+        self.apply(Command::update_service(id, version, spec, self.now_ms)).expect("updated");
     }
 
     pub fn scale(&mut self, id: ServiceId, replicas: u32) {

@@ -55,7 +55,7 @@ fn consensus() -> Vec<Message> {
     let nodes = (1..=4).map(|id| (id, Node::new(format!("a:{id}")))).collect::<BTreeMap<_, _>>();
     // In the middle of a change of voters, with a manager that only listens.
     let changing = Membership::new(vec![[1, 2].into(), [1, 2, 3].into()], nodes).unwrap();
-    let command = Proposal(codec::encode_command(&write(7)).unwrap());
+    let command = Proposal(super::in_first_set(write(7)));
     let entries = [Payload::Blank, Payload::Normal(command), Payload::Membership(changing)];
     let append = AppendEntriesRequest::<Types> {
         vote: leads,

@@ -14,7 +14,10 @@ pub(super) mod volumes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cluster_model::ClusterVersion;
 use cluster_model::cluster::{Cluster, Manager, Secret, Upkeep};
+use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::command::{Change, Command, StatusReport, Steer};
 use cluster_model::network::{DEFAULT, NetworkSpec};
 use cluster_model::node::{Availability, DrainPolicy, Generic, NodeDescription, NodeSpec};
@@ -22,7 +25,7 @@ use cluster_model::registry::Credentials;
 use cluster_model::secrets::{Content, FileKind};
 use cluster_model::security::{CaPhase, NewCa, Secure};
 use cluster_model::spec::{Resources, Strategy};
-use cluster_model::task::{Observed, Reason};
+use cluster_model::task::{Observed, PendingReason, Reason};
 use cluster_model::{ClusterId, NetworkId, NodeId, ServiceId, State, TaskId};
 
 use plans::{change_name, changes, create_tasks, new_task, report, reports};
@@ -33,81 +36,25 @@ use services::{
 const SERVICE: ServiceId = ServiceId(100);
 const NODE: NodeId = NodeId(11);
 const TASK: TaskId = TaskId(1000);
-const AT_MS: u64 = 1_700_000_000_000;
-
-/// Number of kinds that `kind` tells apart.
-pub(super) const KINDS: usize = 47;
-
-/// A command's kind. A new one needs a number here and a sample below.
-pub(super) fn kind(command: &Command) -> usize {
-    match command {
-        Command::Bootstrap(_) => 0,
-        Command::CreateService { .. } => 1,
-        Command::UpdateService { .. } => 2,
-        Command::RemoveService { .. } => 3,
-        Command::RegisterNode { .. } => 4,
-        Command::NodeReady { .. } => 5,
-        Command::UpdateNode { .. } => 6,
-        Command::RemoveNode { .. } => 7,
-        Command::PutManager { .. } => 8,
-        Command::RemoveManager { .. } => 9,
-        Command::SetWorkerToken(_) => 10,
-        Command::SetManagerToken(_) => 11,
-        Command::Plan { .. } => 12,
-        Command::RecordStatus { .. } => 13,
-        Command::RollBackService { .. } => 14,
-        Command::SteerRollout { .. } => 15,
-        Command::UpdateCluster { .. } => 16,
-        Command::UpdateUpkeep { .. } => 17,
-        Command::Recover { .. } => 18,
-        Command::Secure(_) => 19,
-        Command::SetLogin { .. } => 20,
-        Command::CreateNetwork { .. } => 21,
-        Command::RemoveNetwork { .. } => 22,
-        Command::ExtendNetwork { .. } => 23,
-        Command::CreateFile { .. } => 24,
-        Command::UpdateFile { .. } => 25,
-        Command::RemoveFile { .. } => 26,
-        Command::CreateVolume { .. } => 27,
-        Command::WriteService { .. } => 28,
-        Command::UpdateVolume { .. } => 29,
-        Command::RemoveVolume { .. } => 30,
-        Command::ResetPart { .. } => 31,
-        Command::MovePart { .. } => 32,
-        Command::RecordVolumes { .. } => 33,
-        Command::RemoveVersion { .. } => 34,
-        Command::ChangeUsers(_) => 35,
-        Command::QueueChange { .. } => 36,
-        Command::WithdrawChanges { .. } => 37,
-        Command::WriteRoutedService { .. } => 38,
-        Command::ChangeIngress(_) => 39,
-        Command::ChangeCertificates(_) => 40,
-        Command::ChangeData { .. } => 41,
-        Command::ChangeMonitoring { .. } => 42,
-        Command::RecordEvents { .. } => 43,
-        Command::LabelFile { .. } => 45,
-        Command::By { .. } => 44,
-        Command::SetLease { .. } => 46,
-    }
-}
+pub(super) const AT_MS: u64 = 1_700_000_000_000;
 
 pub(super) fn commands() -> Vec<(String, Command)> {
     let mut all: Vec<(String, Command)> = [
         ("bootstrap", Command::Bootstrap(Box::new(cluster()))),
-        (
-            "create-service",
-            Command::CreateService { id: SERVICE, spec: Arc::new(full()), at_ms: AT_MS },
-        ),
+        ("create-service", Command::create_service(SERVICE, Arc::new(full()), AT_MS)),
+        ("raise-version", Command::RaiseVersion),
         ("create-service-bare", create_bare()),
         (
             "update-service",
-            Command::UpdateService {
-                id: SERVICE,
-                version: 2,
-                spec: Arc::new(full()),
-                at_ms: AT_MS,
-                give_up: vec![TASK],
-            },
+            Command::from(ServiceWrite::new(
+                ServiceChange::Update {
+                    id: SERVICE,
+                    version: 2,
+                    spec: Arc::new(full()),
+                    give_up: vec![TASK],
+                },
+                AT_MS,
+            )),
         ),
         ("create-job", create_job()),
         ("create-service-options", create_with_options()),
@@ -221,7 +168,11 @@ pub(super) fn state() -> State {
         plan(vec![create_tasks(vec![new_task(1, Reason::ScaleUp), new_task(2, Reason::ScaleUp)])]),
         plan(vec![
             Change::Assign { task: TASK, node: NODE },
-            Change::Explain { task: TaskId(1001), message: "no node has room".into() },
+            Change::Explain {
+                task: TaskId(1001),
+                reason: PendingReason::Resources,
+                message: "no node has room".into(),
+            },
         ]),
         report(TASK, Observed::Accepted, None),
         report(TASK, Observed::Running, None),
@@ -284,6 +235,7 @@ fn register() -> Command {
 
 fn ready() -> Command {
     let description = NodeDescription {
+        worker: Default::default(),
         address: "10.0.0.11".into(),
         mesh_port: 7101,
         os: "linux".into(),
@@ -352,8 +304,8 @@ fn update_file() -> Command {
 pub(super) fn networked_state() -> State {
     let mut state = newer_state();
     let mut description = state.node(NODE).unwrap().description.clone();
-    description.set_mtu(1500);
-    description.set_understands(1);
+    description.worker.mtu = Some(1500);
+    description.worker.version = ClusterVersion(1);
     let ready = Command::NodeReady { id: NODE, description: Box::new(description), at_ms: AT_MS };
     let task = TaskId(5000);
     let tasks = vec![new_task(900, Reason::ScaleUp)];

@@ -30,7 +30,7 @@ fn the_newest_snapshot_is_there_after_power_loss_and_older_ones_are_not() {
     let (meta, file) = store.current().unwrap();
     assert_eq!(meta, meta_at(2, 900));
     let (_, read) = store.read(&file).unwrap();
-    assert_eq!(codec::encode(&read).unwrap(), codec::encode(&state).unwrap());
+    assert!(read == state, "the snapshot has another state");
     assert_eq!(disk.paths().len(), 1);
 }
 
@@ -141,7 +141,7 @@ mod sealed {
     }
 
     fn same(a: &State, b: &State) {
-        assert_eq!(codec::encode(a).unwrap(), codec::encode(b).unwrap());
+        assert_eq!(a, b);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tonic::transport::{Endpoint, Server};
 
 use crate::types::{CommittedLeaderId, LogId, Node, SnapshotMeta, StoredMembership};
-use crate::{Connector, RaftConfig, RaftNode, codec};
+use crate::{Connector, RaftConfig, RaftNode};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(77);
 /// Only stops a test that hangs.
@@ -63,7 +63,7 @@ pub(crate) fn meta_at(term: u64, index: u64) -> SnapshotMeta {
 
 /// The state as bytes, for comparison.
 pub(crate) fn fingerprint(state: &State) -> u32 {
-    crc32fast::hash(&codec::encode(state).unwrap())
+    crc32fast::hash(cluster_archive::state_hash(state).unwrap().as_bytes())
 }
 
 pub(crate) fn connector() -> Connector {

@@ -7,7 +7,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use cluster_daemon::Background;
-use cluster_model::command::COMMANDS;
+use cluster_model::ClusterVersion;
 
 use crate::config::Threads;
 use crate::disk::{Disk, OsDisk};
@@ -25,8 +25,13 @@ impl StoreBuilder<Types, LogStore, Machine, TempDir> for OnDisk {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         let snapshots =
             SnapshotStore::open(disk.clone(), &dir.path().join("snapshots"), 1).unwrap();
-        let machine =
-            Machine::open(snapshots, Published::new(), COMMANDS, Background::default()).unwrap();
+        let machine = Machine::open(
+            snapshots,
+            Published::new(),
+            ClusterVersion::CURRENT,
+            Background::default(),
+        )
+        .unwrap();
         let owner = Owner { cluster_id: 1, node_id: 1 };
         let settings = LogSettings { segment_bytes: 8192, cache_bytes: 2048 };
         let (log, _thread) =

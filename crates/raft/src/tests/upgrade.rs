@@ -4,33 +4,49 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_model::{Command, NodeId};
+use cluster_model::{ClusterVersion, Command, Envelope, NodeId, format};
 use cluster_pb::raft::v1 as pb;
 use cluster_pb::raft::v1::raft_client::RaftClient;
 use tokio::time::Instant;
 
 use super::fixture::{Group, bootstrap, connector, hang_timeout, write};
 use crate::propose::Failure;
-use crate::{RaftConfig, RaftNode, codec};
+use crate::{RaftConfig, RaftNode};
 
-/// A command as a release with a second set of commands writes it.
+/// The version that managers of 0.3.0 report.
+const OLD: ClusterVersion = ClusterVersion(11);
+const NEW: ClusterVersion = ClusterVersion::V0_4;
+
 fn newer(command: &Command) -> Bytes {
-    let mut bytes = codec::encode_command(command).unwrap().to_vec();
-    bytes[0] = 2;
-    bytes.into()
+    format::encode_command(&Envelope { version: NEW, ..command.clone().into() }).unwrap().into()
 }
 
-fn understands(set: u8) -> impl Fn(&mut RaftConfig) {
-    move |config| config.commands = set
+fn understands(version: ClusterVersion) -> impl Fn(&mut RaftConfig) {
+    move |config| config.version = version
 }
 
-/// Starts a manager again as a program that understands this set.
-async fn restart(group: &mut Group, at: usize, set: u8) {
+/// Starts a group that was founded by the old release and then upgraded, without raising the cluster's version.
+async fn upgraded_group() -> Group {
+    let mut group = Group::start(3, understands(OLD)).await;
+    for at in 0..3 {
+        restart(&mut group, at, NEW).await;
+    }
+    let leader = group.leader().await;
+    let deadline = Instant::now() + hang_timeout();
+    while !group.managers[leader].node().all_report(NEW) {
+        assert!(Instant::now() < deadline, "a manager did not report its version");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    group
+}
+
+/// Restarts a manager as a program of this version.
+async fn restart(group: &mut Group, at: usize, version: ClusterVersion) {
     let manager = &mut group.managers[at];
     if manager.is_running() {
         manager.kill().await;
     }
-    manager.config.commands = set;
+    manager.config.version = version;
     manager.start().await;
 }
 
@@ -67,9 +83,9 @@ async fn propose_newer_at_last(group: &Group, number: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_newer_command_waits_until_every_manager_understands_it() {
-    let mut group = Group::start(3, understands(1)).await;
+    let mut group = Group::start(3, understands(OLD)).await;
     for at in [0, 1] {
-        restart(&mut group, at, 2).await;
+        restart(&mut group, at, NEW).await;
     }
     let before = group.managers[0].node().propose(write(100)).await.unwrap();
     // The leader may still name a restarted manager, until that manager has answered it.
@@ -77,7 +93,7 @@ async fn a_newer_command_waits_until_every_manager_understands_it() {
         (group.managers[2].address.to_string(), Instant::now() + hang_timeout());
     loop {
         let reason = propose_newer(&group, 200).await.unwrap_err();
-        if reason.contains(&address) && reason.contains("set 2") {
+        if reason.contains(&address) && reason.contains("version 13") {
             break;
         }
         assert!(Instant::now() < deadline, "{reason}");
@@ -90,14 +106,14 @@ async fn a_newer_command_waits_until_every_manager_understands_it() {
     assert!(group.managers[0].node().view().state.node(NodeId(200)).is_none());
 
     // The last one is upgraded: it says so by itself, with its first answer.
-    restart(&mut group, 2, 2).await;
+    restart(&mut group, 2, NEW).await;
     let index = propose_newer_at_last(&group, 200).await;
     group.agree_at(index).await;
     assert!(group.managers[2].node().view().state.node(NodeId(200)).is_some());
 }
 
 fn says_so(reason: &str) {
-    for text in ["log index", "command set 2", "start the newer program"] {
+    for text in ["log index", "version 13", "start the newer program"] {
         assert!(reason.contains(text), "does not say `{text}`: {reason}");
     }
 }
@@ -105,12 +121,12 @@ fn says_so(reason: &str) {
 /// As after a downgrade.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_meets_a_newer_command_stops_and_says_why() {
-    let mut group = Group::start(3, understands(2)).await;
+    let mut group = upgraded_group().await;
     let away = (group.leader().await + 1) % 3;
     group.managers[away].kill().await;
     // The leader heard it while it joined, and takes its word.
     let index = propose_newer(&group, 200).await.unwrap();
-    restart(&mut group, away, 1).await;
+    restart(&mut group, away, OLD).await;
     let node = group.managers[away].node().clone();
     says_so(&tokio::time::timeout(hang_timeout(), node.failed()).await.unwrap());
     assert!(node.view().applied_index < index, "it went past what it does not know");
@@ -119,14 +135,14 @@ async fn a_manager_that_meets_a_newer_command_stops_and_says_why() {
     // The others go on without it, and it comes back once it is upgraded again.
     let other = group.leader().await;
     let later = group.managers[other].node().propose(write(201)).await.unwrap();
-    restart(&mut group, away, 2).await;
+    restart(&mut group, away, NEW).await;
     group.agree_at(later.index).await;
     assert!(group.managers[away].node().view().state.node(NodeId(200)).is_some());
 
     // Now the command is in its own log: as an older program it does not even start.
     group.managers[away].kill().await;
     let mut config = group.managers[away].config.clone();
-    config.commands = 1;
+    config.version = OLD;
     let error = RaftNode::start(config, connector()).await.err().expect("it must not start");
     says_so(&error.to_string());
 }
@@ -134,7 +150,7 @@ async fn a_manager_that_meets_a_newer_command_stops_and_says_why() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_program_cannot_join_a_group_that_is_past_it() {
     let last_is_older = |config: &mut RaftConfig| {
-        config.commands = if config.node_id == NodeId(3) { 1 } else { 2 };
+        config.version = if config.node_id == NodeId(3) { OLD } else { NEW };
     };
     let group = Group::strangers(3, last_is_older).await;
     let first = group.managers[0].node();
@@ -149,11 +165,11 @@ async fn an_older_program_cannot_join_a_group_that_is_past_it() {
 /// So that the loss of a leader holds no newer command up.
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_know_what_the_others_understand() {
-    let mut group = Group::start(3, understands(2)).await;
+    let mut group = Group::start(3, understands(NEW)).await;
     let all: Vec<u64> = group.managers.iter().map(|manager| manager.id.0).collect();
     let deadline = Instant::now() + hang_timeout();
     for manager in &group.managers {
-        while manager.node().understood().told().into_keys().collect::<Vec<_>>() != all {
+        while manager.node().peer_versions().all().into_keys().collect::<Vec<_>>() != all {
             assert!(Instant::now() < deadline, "it was not told");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -163,7 +179,7 @@ async fn followers_know_what_the_others_understand() {
     propose_newer(&group, 200).await.unwrap();
 }
 
-/// The oldest set is never held back, not even while somebody was never heard.
+/// A command of the cluster's version does not wait for the version of an unreachable manager.
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_that_all_know_need_nobodys_word() {
     let mut group = Group::start(3, |_| ()).await;
@@ -193,7 +209,7 @@ async fn a_follower_has_its_own_answer_to_a_command() {
     let group = Group::start(3, |_| ()).await;
     let leader = group.leader().await;
     let follower = group.managers[(leader + 1) % 3].node();
-    let body = codec::encode_command(&write(100)).unwrap();
+    let body = newer(&write(100));
     let leader = group.managers[leader].node();
     for _ in 0..2 {
         // The second time it is refused.

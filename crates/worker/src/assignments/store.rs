@@ -38,6 +38,7 @@ pub enum Error {
 struct Stored {
     version: u32,
     stamp: Stamp,
+    #[serde(with = "cluster_model::legacy::worker_specs")]
     specs: Vec<Arc<TaskSpec>>,
     tasks: Vec<StoredTask>,
 }

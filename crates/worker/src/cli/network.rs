@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use cluster_daemon::chain;
-use cluster_model::understanding::Encryption;
+use cluster_model::node::Encryption;
 use cluster_network::mesh::IngressSocket;
 use cluster_network::router::Encrypter;
 use cluster_network::{Bridge, BridgeConfig, Notice, Router, RouterConfig, router};

@@ -225,7 +225,7 @@ async fn begin(
     );
     description.capacity = capacity;
     description.generic = generic;
-    description.set_metrics_port(Some(args.metrics_port));
+    description.worker.metrics_port = Some(args.metrics_port);
     let parts = Parts {
         runtime: Arc::new(embedded(args, &data)?),
         images: Arc::new(StoredImages {

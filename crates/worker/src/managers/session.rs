@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use cluster_daemon::{Backoff, Scope, test_slowdown};
 use cluster_identity::{ChannelOptions, ConnectError, Patience, TlsClient, TlsIdentity, connect};
-use cluster_model::understanding::UNDERSTANDS;
+use cluster_model::ClusterVersion;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
 use cluster_pb::dispatcher::v1::worker_message::Item as Sent;
@@ -183,7 +183,7 @@ impl Agent {
             description,
             held: self.table.digest(),
             knows_image_requests,
-            understands: UNDERSTANDS,
+            understands: ClusterVersion::CURRENT.into(),
             knows_exec: true,
             metrics_port: self.scraping.chosen_port.map(u32::from),
             mtu: self.node.parts.network.mtu(),

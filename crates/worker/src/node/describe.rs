@@ -85,6 +85,7 @@ pub fn description(
 ) -> NodeDescription {
     let platform = Platform::host();
     NodeDescription {
+        worker: Default::default(),
         address: address.to_string(),
         mesh_port,
         os: platform.os,

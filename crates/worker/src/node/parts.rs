@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use cluster_image::{Image, ImageStore, Progress, Reference, RegistryOptions};
+use cluster_model::node::Encryption;
 use cluster_model::spec::ContainerOptions;
-use cluster_model::understanding::Encryption;
 use cluster_network::mesh::{HostPort, HostPortError};
 use cluster_network::names::{Directory, NameTried};
 use cluster_network::router::{Exits, PrivateKey};

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_daemon::{chain, lock};
-use cluster_model::understanding::Encryption;
+use cluster_model::node::Encryption;
 use cluster_network::names::{self, NameTried};
 use cluster_network::router::{self, Exits, PrivateKey, Unconnected};
 use cluster_network::{Containers, Listeners, Router, Subnet, Unheard};

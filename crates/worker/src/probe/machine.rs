@@ -36,6 +36,8 @@ pub enum Standing {
     Ready,
     /// It runs, but no connection should come, for this reason.
     NotReady(String),
+    /// The startup probe passed, and the readiness probe has no result yet.
+    ReadinessUnknown,
     /// It had its time and never was healthy, but goes on. Connections may come.
     GivenUp(String),
     /// It is to be ended, for this reason. Nothing follows.
@@ -177,7 +179,7 @@ impl Machine {
                 self.startup = None;
                 self.begin_others(now_ms, Track::new);
                 self.standing = match &self.readiness {
-                    Some(_) => Standing::NotReady("its readiness is not known yet".to_owned()),
+                    Some(_) => Standing::ReadinessUnknown,
                     None => Standing::Ready,
                 };
             }

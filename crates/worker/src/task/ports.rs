@@ -1,11 +1,13 @@
 //! The ports that a container's image exposes, and the description of closed ports in a task's status.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use cluster_model::task::condition::{CLOSED_PORTS, DEFAULT_PORT};
+use cluster_model::task::{ClosedPorts, Conditions};
 use cluster_network::Unheard;
 
 use super::container::EXPOSED_LABEL;
+use super::status::StatusMessage;
 
 const HTTP_PORT: u16 = 80;
 const LISTED_PORTS_MAX: usize = 16;
@@ -26,18 +28,38 @@ pub fn default_port(labels: &BTreeMap<String, String>) -> u16 {
 
 /// Explains the first closed port. If there are several, it also lists the closed `targets`, so that an unused published
 /// port does not hide the port of a route. Routed ports are at the end of `targets`, and 0 stands for `default_port`.
-pub fn describe_closed(closed: &[Unheard], targets: &[u16], default_port: u16) -> Option<String> {
+pub fn describe_closed(
+    closed: &[Unheard],
+    targets: &[u16],
+    default_port: u16,
+) -> Option<StatusMessage> {
     let first = closed.first()?;
-    let is_closed = |port| closed.iter().any(|it| it.port() == port);
-    let entries = targets.iter().rev().filter_map(|&target| match target {
-        0 => is_closed(default_port).then(|| format!("{default_port}{DEFAULT_PORT}")),
-        port => is_closed(port).then(|| port.to_string()),
-    });
-    let list = entries.take(LISTED_PORTS_MAX).collect::<Vec<_>>().join(", ");
-    Some(match closed.len() > 1 && !list.is_empty() {
-        true => format!("{first}{CLOSED_PORTS}{list}"),
-        false => first.to_string(),
-    })
+    let is_closed = |port| closed.len() > 1 && closed.iter().any(|it| it.port() == port);
+    let listed = targets
+        .iter()
+        .rev()
+        .filter(|&&target| is_closed(if target == 0 { default_port } else { target }));
+    let listed: Vec<u16> = listed.copied().take(LISTED_PORTS_MAX).collect();
+    let entry = |&target: &u16| {
+        if target == 0 { format!("{default_port} (default)") } else { target.to_string() }
+    };
+    let text = if listed.is_empty() {
+        first.to_string()
+    } else {
+        format!(
+            "{first}; closed ports: {}",
+            listed.iter().map(entry).collect::<Vec<_>>().join(", ")
+        )
+    };
+    let (Unheard::Nobody { others, .. } | Unheard::LoopbackOnly { others, .. }) = first;
+    let closed_ports = Some(Arc::new(ClosedPorts {
+        first: first.port(),
+        is_loopback_only: matches!(first, Unheard::LoopbackOnly { .. }),
+        open: others.clone(),
+        default_target: listed.contains(&0).then_some(default_port),
+        targets: listed.into_iter().filter(|target| *target != 0).collect(),
+    }));
+    Some(StatusMessage { text, conditions: Conditions { closed_ports, ..Conditions::NONE } })
 }
 
 #[cfg(test)]
@@ -48,8 +70,13 @@ mod tests {
     fn several_closed_ports_are_listed() {
         let closed = [9229, 80].map(|port| Unheard::LoopbackOnly { port, others: Vec::new() });
         let describe = |closed| describe_closed(closed, &[9229, 0, 3000], 80);
-        assert!(describe(&closed).unwrap().ends_with("; closed ports: 80 (default), 9229"));
-        assert_eq!(describe(&closed[..1]), Some(closed[0].to_string()));
+        let several = describe(&closed).unwrap();
+        assert!(several.text.ends_with("; closed ports: 80 (default), 9229"));
+        assert_eq!(
+            cluster_model::legacy::messages::conditions(Some(&several.text), None),
+            several.conditions
+        );
+        assert_eq!(describe(&closed[..1]).unwrap().text, closed[0].to_string());
         assert_eq!(describe(&[]), None);
     }
 }

@@ -29,6 +29,9 @@ pub struct Record {
     /// Why it is being ended here, whatever the managers want.
     #[serde(default)]
     pub doom: Option<String>,
+    /// The typed cause for which this worker stops or rejects the task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<cluster_model::task::FailureReason>,
     /// It is being ended because this node is cut off from the managers, which is no failure of the task.
     #[serde(default)]
     pub cut_off: bool,

@@ -37,6 +37,7 @@ use crate::task::Supervision;
 use crate::task::ending::Ending;
 use crate::task::machine::{self, Action, Container, Facts, Goal, Stopping};
 use crate::task::record::Record;
+use crate::task::status::StatusMessage;
 use cluster_volume::storage::mount_refs::Claim;
 use gate::PendingGate;
 use listening::Awaited;
@@ -102,7 +103,7 @@ pub struct Supervisor {
     /// Until then, a crash counts against the task's rollout.
     monitored_until: Option<Instant>,
     /// The reason why the running task is not ready or is unhealthy.
-    readiness_message: Option<String>,
+    readiness_message: Option<StatusMessage>,
     /// Changes of readiness that this process reported.
     changes: u32,
     retry: Backoff,
@@ -334,7 +335,7 @@ impl Supervisor {
                 let owner = owner.unwrap_or("another service");
                 // A planned stop of the worker costs the task no attempt.
                 self.record.cut_off |= shared.volumes.leases.is_worker_stopping();
-                self.doom(format!("the container of {owner} has ended, whose network it used")).await;
+                self.doom(format!("the container of {owner} has ended, whose network it used"), None).await;
                 true
             }
             // Looked at before the next step.
@@ -372,7 +373,7 @@ impl Supervisor {
         self.report_with(state, urgency, None);
     }
 
-    fn report_with(&mut self, state: Observed, urgency: Urgency, message: Option<String>) {
+    fn report_with(&mut self, state: Observed, urgency: Urgency, message: Option<StatusMessage>) {
         if state < self.reported || (state == self.reported && message.is_none()) {
             return;
         }
@@ -382,12 +383,8 @@ impl Supervisor {
             Some(_) => self.next_change(),
             None => 0,
         };
-        let report = StatusReport {
-            message: message.map(Into::into),
-            readiness,
-            ..StatusReport::new(self.task, state, date_ms())
-        };
-        self.shared.outbox.put(report, urgency);
+        let report = StatusReport { readiness, ..StatusReport::new(self.task, state, date_ms()) };
+        self.shared.outbox.put(StatusMessage::attach(message, report), urgency);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Rollout gates on a simulated machine.
 
-use cluster_model::task::condition::{FAILED_GATE, WAS_READY};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::types::v1 as types;
+use cluster_pb::types::v1::task_conditions::Reason;
 use cluster_runtime::ExecAnswer;
 use cluster_worker::node::simulated::SILENT_PORT;
 
@@ -51,14 +51,18 @@ async fn a_task_that_does_not_pass_its_gate_fails_with_the_cause() {
         let (mut session, _) = manager.session().await;
         session.assign(10, true, vec![task]).await;
         let report = session.recorded(&id(1), "failed").await;
-        assert!(report.error.contains(cause) && report.message == FAILED_GATE, "{report:?}");
+        assert!(
+            report.error.contains(cause)
+                && report.conditions.as_ref().unwrap().reason() == Reason::FailedGate,
+            "{report:?}"
+        );
         site.stop(scope).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_check_may_pass_late_and_the_monitor_time_begins_then() {
-    for (monitor_ms, message) in [(HOUR_MS, FAILED_GATE), (0, WAS_READY)] {
+    for (monitor_ms, reason) in [(HOUR_MS, Reason::FailedGate), (0, Reason::FailedWhileReady)] {
         let (mut manager, mut site) = begin().await;
         site.runtime.answer_exec("/check", ExecAnswer::Exit(7, String::new()));
         let scope = site.start(&[manager.address()]).await;
@@ -69,7 +73,7 @@ async fn a_check_may_pass_late_and_the_monitor_time_begins_then() {
         site.runtime.answer_exec("/check", ExecAnswer::Exit(0, String::new()));
         assert_eq!(says(&mut session, true).await.message, "");
         site.runtime.end(&container(1), Some(1), None);
-        assert_eq!(session.recorded(&id(1), "failed").await.message, message);
+        assert_eq!(session.recorded(&id(1), "failed").await.conditions.unwrap().reason(), reason);
         site.stop(scope).await;
     }
 }

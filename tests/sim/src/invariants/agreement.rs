@@ -17,10 +17,10 @@ pub(super) struct Agreement {
 impl Agreement {
     pub(super) fn check(&mut self, look: &Look<'_>) -> Result<(), Violation> {
         for seen in look.managers {
-            let bytes = match postcard::to_allocvec(&seen.view.state) {
-                Ok(bytes) => bytes,
-                Err(error) => return broken("a state can be written", error.to_string()),
-            };
+            let mut bytes = Vec::new();
+            if let Err(error) = cluster_model::format::encode_state(&seen.view.state, &mut bytes) {
+                return broken("a state can be written", error.to_string());
+            }
             let mut hasher = DefaultHasher::new();
             hasher.write(&bytes);
             let (index, print) = (seen.view.applied_index, (hasher.finish(), seen.view.term));

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
+use cluster_model::format;
 use cluster_model::{Change, Command, NodeId, Observed, State, StatusReport, Task, TaskId};
 use cluster_planner::{Ids, Scope, plan};
 use world::{Shape, World};
@@ -20,16 +21,22 @@ const REPLICAS: u32 = 10_000;
 fn main() {
     println!("a task alone: {} bytes", size_of::<Task>());
     let begun = resident();
-    let world = run_all();
+    let mut world = run_all();
     let tasks = world.state.task_count();
     let per_task = |bytes: u64| bytes / tasks as u64;
     let made = resident();
     println!("made by commands: {} bytes a task", per_task(made - begun));
-    let bytes = postcard::to_allocvec(&world.state).expect("a state that can be encoded");
+    let mut bytes = Vec::new();
+    cluster_model::apply_entry(
+        &mut world.state,
+        u64::MAX,
+        &cluster_model::Command::RaiseVersion.into(),
+    );
+    format::encode_state(&world.state, &mut bytes).expect("a state that can be encoded");
     println!("encoded: {} bytes a task", per_task(bytes.len() as u64));
     let before = resident();
     let begin = Instant::now();
-    let read: State = postcard::from_bytes(&bytes).expect("what was just encoded");
+    let read: State = format::decode_state(&mut bytes.as_slice()).expect("what was just encoded");
     let took = begin.elapsed().as_secs_f64();
     println!("read back: {} bytes a task, in {took:.2} s", per_task(resident() - before));
     assert_eq!(read.task_count(), tasks, "tasks were lost");

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use cluster_model::ClusterVersion;
 use cluster_model::node::NodeDescription;
 use cluster_model::spec::{Mode, Resources, ServiceSpec};
-use cluster_model::understanding::UNDERSTANDS;
 use cluster_model::{Command, NodeId, ServiceId, State, apply};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl World {
                 healthy: true,
                 ..NodeDescription::default()
             });
-            description.set_understands(UNDERSTANDS);
+            description.worker.version = ClusterVersion::CURRENT;
             world.write(Command::NodeReady { id, description, at_ms: 1 });
         }
         for number in 1..=services {
@@ -47,7 +47,7 @@ impl World {
 
     pub fn create_service(&mut self, number: u64, replicas: u32, shape: Shape) {
         let spec = Arc::new(spec(number, replicas, shape));
-        self.write(Command::CreateService { id: ServiceId(number), spec, at_ms: 1 });
+        self.write(Command::create_service(ServiceId(number), spec, 1));
     }
 
     pub fn write(&mut self, command: Command) {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_identity::{ChannelOptions, ConnectError, Patience, TlsClient, TlsIdentity, connect};
+use cluster_model::ClusterVersion;
 use cluster_model::{Observed, StatusReport, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
@@ -163,7 +164,7 @@ impl Worker {
             description: Some(self.description.clone()),
             held,
             knows_image_requests: false,
-            understands: cluster_model::understanding::UNDERSTANDS,
+            understands: ClusterVersion::CURRENT.into(),
             knows_exec: false,
             mtu: 0,
             encryption: None,

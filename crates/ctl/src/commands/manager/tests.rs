@@ -94,7 +94,7 @@ fn upkeep_is_set_and_shown() {
     let (ran, manager) = run(script(), &["cluster", "update", "--lease", "12s"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert_eq!(manager.sent::<pb::UpdateClusterRequest>().remove(0).lease_ms, Some(12_000));
-    let older = Script { understands: Some(cluster_wire::releases::SERVES_DOCKER), ..script() };
+    let older = Script { understands: Some(cluster_model::ClusterVersion::V0_3), ..script() };
     let (ran, manager) = run(older, &["cluster", "update", "--lease", "12s"]);
     assert!(ran.err.contains("E0312"), "{}", ran.err);
     assert!(manager.sent::<pb::UpdateClusterRequest>().is_empty());

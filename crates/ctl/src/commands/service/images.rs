@@ -6,21 +6,20 @@ use std::time::Duration;
 
 use cluster_client::Client;
 use cluster_input::image_name;
+use cluster_model::task::{Conditions, FailureReason, StatusReason};
 use cluster_pb::control::v1::{ListImagesRequest, NodeImages};
 use cluster_pb::types::v1::Task;
+use cluster_wire::conditions;
 
 /// Nobody waits longer for what may help.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Of a registry that refuses, and of one that is out of reach.
-const SAID: [&str; 2] = ["registry `", "cannot be pulled"];
-/// Of an archive that took the name of another one.
-const SAID_OF_ARCHIVES: &str = "is another image on this node";
-
 /// Whether its worker asked a registry in vain.
 pub fn lacks_image(task: &Task) -> bool {
-    let says = |text: &str| SAID.iter().any(|said| text.contains(said));
-    task.started_at_ms == 0 && (says(&task.error) || says(&task.message))
+    let Conditions { reason, failure, .. } = conditions::of_task(task);
+    let has_failed =
+        matches!(failure, Some(FailureReason::PullFailed | FailureReason::ImageMismatch));
+    task.started_at_ms == 0 && (has_failed || reason == Some(StatusReason::PullFailed))
 }
 
 pub async fn advice(task: &Task, client: &mut Client) -> String {
@@ -39,10 +38,12 @@ fn advice_beside(task: &Task, nodes: &[NodeImages]) -> String {
     let here = nodes.iter().find(|one| one.node_name == *node).map(contents).unwrap_or_default();
     let other = nodes.iter().find(|other| !contents(other).is_subset(&here));
     match other.map(|other| other.node_name.as_str()) {
-        Some(other) if task.error.contains(SAID_OF_ARCHIVES) => format!(
-            "{image} is another image on {node} than on {other}: load the archive of {other} on {node}, too, with \
+        Some(other) if conditions::of_task(task).failure == Some(FailureReason::ImageMismatch) => {
+            format!(
+                "{image} is another image on {node} than on {other}: load the archive of {other} on {node}, too, with \
              `clusterctl image load --node {node}`"
-        ),
+            )
+        }
         Some(other) if here.is_empty() && !node.is_empty() => format!(
             "image {image} is on {other}, and not on {node}: if it was loaded and not pulled, `clusterctl image load \
              --node {node} {image}` brings it there, too"

@@ -9,7 +9,7 @@ use cluster_compose::stack::{self, Notice, Stack, Surroundings};
 use cluster_compose::{
     Loaded, Node, Outside, Problem, Source, SourcePlace, Unset, keep_services, load, read_env_file,
 };
-use cluster_model::command::{OF_0_4, OLDEST_COMMANDS};
+use cluster_model::ClusterVersion;
 use cluster_model::validate;
 use cluster_pb::control::v1::{ListManagersRequest, ListManagersResponse};
 use cluster_pb::types::v1::{FileKind, Service, ServiceSpec};
@@ -291,9 +291,8 @@ fn has_writable_secret(spec: &ServiceSpec) -> bool {
 fn has_manager_before_0_4(listed: &ListManagersResponse) -> bool {
     let is_older =
         |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release));
-    // A leader also reports the oldest set for a few seconds after it finds that a manager has not yet responded.
-    let older_sets = u32::from(OLDEST_COMMANDS) + 1..u32::from(OF_0_4);
-    older_sets.contains(&listed.common_command_set)
+    // A leader reports 0 for a few seconds after it finds that a manager has not yet responded.
+    (ClusterVersion::V0_2..ClusterVersion::V0_4).contains(&listed.common_command_set.into())
         || listed.managers.iter().any(|manager| is_older(&manager.version))
 }
 

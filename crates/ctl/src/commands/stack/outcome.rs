@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster_client::{Client, Error};
 use cluster_model::spec::{Check, Probe};
+use cluster_model::task::StatusReason;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 
@@ -44,7 +45,8 @@ fn is_in_doubt(task: &pb::Task, now: u64) -> bool {
 
 /// As workers say it of tasks that go on all the same.
 fn is_unhealthy(task: &pb::Task) -> bool {
-    ["unhealthy", "not healthy"].iter().any(|said| task.message.starts_with(said))
+    let reason = cluster_wire::conditions::of_task(task).reason;
+    matches!(reason, Some(StatusReason::Unhealthy | StatusReason::NotHealthyYet))
 }
 
 /// What the health check of a service says that goes on all the same.

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use cluster_daemon::OnError;
 use cluster_identity::{Peer, Role};
+use cluster_model::ClusterVersion;
 use cluster_model::event::{Event, Happened, Kind};
-use cluster_model::understanding::KNOWS_DOCKER;
 use cluster_model::{Observed, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::copy_files::Action;
@@ -60,7 +60,7 @@ pub(super) async fn start(
     let view = read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());
     let task = find(&view.state, &start.target)?;
     let node = task.node.and_then(|id| view.state.node(id)).filter(|_| start.list_processes);
-    if let Some(older) = node.filter(|node| node.description.understands() < KNOWS_DOCKER) {
+    if let Some(older) = node.filter(|node| !node.supports(ClusterVersion::V0_3)) {
         let message =
             format!("worker {} is of an older release, which lists no processes", older.name);
         return Err(Failure::new(Code::OlderWorker, message));

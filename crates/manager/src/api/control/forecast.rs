@@ -60,11 +60,11 @@ async fn command_of(context: &Context, change: Change) -> Result<Command, Failur
     let (needs, command) = match change {
         Change::Create(mut create) => (
             Needs::of(create.spec.as_ref(), create.routing.take())?,
-            service::create_command(context, create)?.1,
+            service::create_command(context, create)?,
         ),
         Change::Update(mut update) => (
             Needs::of(update.spec.as_ref(), update.routing.take())?,
-            service::update_command(context, update)?.1,
+            service::update_command(context, update)?,
         ),
         Change::Node(update) => {
             let view = context.read(false).await?;
@@ -78,7 +78,7 @@ async fn command_of(context: &Context, change: Change) -> Result<Command, Failur
         }
     };
     let view = context.raft.view();
-    Ok(needs::with_needs(&view.state, &command, needs).unwrap_or(command))
+    Ok(needs::with_needs(&view.state, command, needs).into())
 }
 
 fn service_of(change: &Change) -> String {

@@ -386,6 +386,8 @@ fn broken(status: Status) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use cluster_model::command::ServiceChange;
+    use cluster_model::command::ServiceWrite;
     use std::sync::Arc;
 
     use cluster_model::testing::{queue_service, service};
@@ -401,7 +403,7 @@ mod tests {
         spec.task.container.image = "app:1".into();
         spec.task.container.options.image_digest = Some(content("1"));
         let id = ServiceId(1);
-        let create = Command::CreateService { id, spec: Arc::new(spec.clone()), at_ms: 1 };
+        let create = Command::create_service(id, Arc::new(spec.clone()), 1);
         apply(&mut state, 1, &create).reply.expect("it is taken");
         let by_content = format!("app@{}", content("1"));
         let refused = |state: &State, why: &str| {
@@ -417,7 +419,10 @@ mod tests {
         spec.task.container.image = "app:2".into();
         spec.task.container.options.image_digest = Some(content("2"));
         let (spec, give_up) = (Arc::new(spec), Vec::new());
-        let update = Command::UpdateService { id, version: 1, spec, at_ms: 2, give_up };
+        let update = Command::from(ServiceWrite::new(
+            ServiceChange::Update { id, version: 1, spec, give_up },
+            2,
+        ));
         apply(&mut state, 2, &update).reply.expect("it is taken");
         refused(&state, "to roll back");
         let remove = Command::RemoveService { id, at_ms: 3, version: None };

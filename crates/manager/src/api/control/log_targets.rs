@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::log_target::{LogTarget, LogTargetChange, LogTargetSpec};
 use cluster_model::monitoring::MonitoringChange;
-use cluster_model::understanding::KNOWS_MONITORING;
 use cluster_model::{Command, NodeState, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::LogReport;
@@ -147,6 +147,6 @@ fn shown(
 
 pub fn older_nodes(state: &State) -> Vec<String> {
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
-    let older = ready.filter(|node| node.description.understands() < KNOWS_MONITORING);
+    let older = ready.filter(|node| !node.supports(ClusterVersion::V0_3));
     older.map(|node| node.name.clone()).collect()
 }

@@ -1,7 +1,6 @@
 //! Networks that services share.
 
 use cluster_model::network::{Network, NetworkSpec, Range};
-use cluster_model::understanding::encrypts;
 use cluster_model::{Command, NetworkId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::{Code, Failure};
@@ -85,7 +84,7 @@ fn refuse_if_queued(state: &State, network: &str) -> Result<(), Failure> {
 
 /// Workers that take no task of an encrypted network.
 fn unable(state: &State) -> Option<String> {
-    let unable = state.nodes().filter(|node| !encrypts(node));
+    let unable = state.nodes().filter(|node| node.description.worker.encryption.is_none());
     let unable: Vec<&str> = unable.map(|node| node.name.as_str()).collect();
     let cure = "a kernel with it, or the package wireguard-go";
     match unable.as_slice() {

@@ -4,9 +4,9 @@ mod unheard;
 
 use std::collections::BTreeSet;
 
+use cluster_model::ClusterVersion;
 use cluster_model::alerts::{Warning, WarningKind};
 use cluster_model::ingress::{IngressChange, Route};
-use cluster_model::understanding::KNOWS_ROUTES;
 use cluster_model::{Command, NodeState, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::acme::serving_nodes;
@@ -188,7 +188,7 @@ fn ingress_warnings(state: &State) -> Vec<Warning> {
         Some(Warning::new(WarningKind::IngressFailed, &node.name, text))
     });
     let mut warnings: Vec<Warning> = troubled.collect();
-    let older = ready().filter(|node| node.description.understands() < KNOWS_ROUTES);
+    let older = ready().filter(|node| !node.supports(ClusterVersion::V0_3));
     let older: Vec<&str> = older.map(|node| node.name.as_str()).collect();
     if !older.is_empty() {
         let more = if older.len() > NAMED_MAX { ", …" } else { "" };

@@ -2,9 +2,9 @@
 
 use cluster_daemon::chain;
 use cluster_identity::{Ca, now_unix};
+use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::scraping::{MetricsCa, ScrapingChange, Token};
-use cluster_model::understanding::KNOWS_MONITORING;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::update_scraping_request::Change;
 use cluster_wire::{Code, Failure};
@@ -26,9 +26,9 @@ pub async fn get_scraping(
         ends_at_ms: token.ends_at_ms.unwrap_or(0),
     };
     // One that has not said hello yet may be of any release.
-    let older = state.nodes().filter(|node| {
-        node.description.boot > 0 && node.description.understands() < KNOWS_MONITORING
-    });
+    let older = state
+        .nodes()
+        .filter(|node| node.description.boot > 0 && !node.supports(ClusterVersion::V0_3));
     Ok(pb::GetScrapingResponse {
         cluster_id: lookup::cluster(state)?.id.to_string(),
         token: access.map(|access| shown(&access.token)),

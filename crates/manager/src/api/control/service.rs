@@ -5,7 +5,8 @@ mod roles;
 
 use std::sync::Arc;
 
-use cluster_model::command::ServiceChange;
+use cluster_model::ClusterVersion;
+use cluster_model::command::{ServiceChange, ServiceWrite};
 use cluster_model::spec::{ContainerSpec, PortSpec, Protocol};
 use cluster_model::{
     Command, Reply, Service, ServiceId, ServiceSpec, State, Steer, TaskId, validate,
@@ -31,17 +32,17 @@ pub async fn create_service(
     let after = dependencies_from_pb(std::mem::take(&mut request.after))?;
     let keep_tag = request.keep_tag;
     let needs = Needs::of(request.spec.as_ref(), request.routing.take())?;
-    let (id, mut command) = create_command(context, request)?;
-    let mut warnings = Vec::new();
-    if let Some(spec) = spec_of(&mut command).filter(|_| !keep_tag) {
-        warnings.extend(images::pin(context, Arc::make_mut(spec)).await);
+    let mut write = create_command(context, request)?;
+    let (id, mut warnings) = (write.change.id(), Vec::new());
+    if !keep_tag {
+        warnings.extend(images::pin(context, Arc::make_mut(write.change.spec_mut())).await);
     }
     if !after.is_empty() {
-        let version = needs::queue(context, &command, needs, after).await?;
+        let version = needs::queue(context, write, needs, after).await?;
         let (id, ports) = (id.to_string(), Vec::new());
         return Ok(pb::CreateServiceResponse { id, version, ports, warnings });
     }
-    let (index, _) = propose(context, command, needs).await?;
+    let (index, _) = needs::propose(context, write, needs).await?;
     let view = context.raft.view();
     warnings.extend(needs::order_warning(&view.state, id));
     let service = view.state.service(id);
@@ -63,25 +64,23 @@ fn write_time_ms(context: &Context, spec: &ServiceSpec) -> u64 {
 pub fn create_command(
     context: &Context,
     request: pb::CreateServiceRequest,
-) -> Result<(ServiceId, Command), Failure> {
+) -> Result<ServiceWrite, Failure> {
     let mut spec = decode(request.spec)?;
     roles::resolve(&context.raft.view().state, None, &mut spec);
     let spec = Arc::new(spec);
     validate::admission(None, &spec)?;
     refuse_ports_of_workers(&context.raft.view().state, &[], &spec.ports)?;
     let (id, at_ms) = (ServiceId(mint()), write_time_ms(context, &spec));
-    let command = match request.replaces {
-        None => Command::CreateService { id, spec, at_ms },
+    let change = match request.replaces {
+        None => ServiceChange::Create { id, spec },
         Some(pb::ReplacedService { id: old, version }) => {
             let old = old.parse().map_err(|error| {
                 Failure::new(Code::InvalidField, format!("field `replaces.id`: {error}"))
             })?;
-            let service = ServiceChange::Replace { old, version, id, spec };
-            let (volumes, contents) = (Vec::new(), Vec::new());
-            Command::WriteService { volumes, contents, service, at_ms }
+            ServiceChange::Replace { old, version, id, spec }
         }
     };
-    Ok((id, command))
+    Ok(ServiceWrite::new(change, at_ms))
 }
 
 pub async fn update_service(
@@ -96,17 +95,17 @@ pub async fn update_service(
         let message = "field `file_data`: cannot be queued; store the files first, with UpdateFile";
         return Err(Failure::new(Code::InvalidField, message));
     }
-    let (id, mut command) = update_command(context, request)?;
-    let mut warnings = Vec::new();
-    if let Command::UpdateService { spec, .. } = &mut command {
-        let spec = Arc::make_mut(spec);
-        warnings.extend(images::pin_again(context, id, spec, look_up, keep_tag).await);
-    }
+    let mut write = update_command(context, request)?;
+    let (id, mut warnings) = (write.change.id(), Vec::new());
+    warnings.extend(
+        images::pin_again(context, id, Arc::make_mut(write.change.spec_mut()), look_up, keep_tag)
+            .await,
+    );
     if !after.is_empty() {
-        let version = needs::queue(context, &command, needs, after).await?;
+        let version = needs::queue(context, write, needs, after).await?;
         return Ok(pb::UpdateServiceResponse { version, warnings });
     }
-    let (index, reply) = propose(context, command, needs).await?;
+    let (index, reply) = needs::propose(context, write, needs).await?;
     warnings.extend(needs::order_warning(&context.raft.view().state, id));
     tracing::info!(service_id = %id, index, "service updated");
     let version = match reply {
@@ -120,7 +119,7 @@ pub async fn update_service(
 pub fn update_command(
     context: &Context,
     request: pb::UpdateServiceRequest,
-) -> Result<(ServiceId, Command), Failure> {
+) -> Result<ServiceWrite, Failure> {
     let id: ServiceId = request
         .id
         .parse()
@@ -133,6 +132,7 @@ pub fn update_command(
     if !knows_options && let Some(before) = before {
         // A 0.1.0 client cannot send back what it did not see.
         keep_options(&mut spec.task.container, &before.task.container);
+        spec.task.min_version = spec.task.min_version.max(before.task.min_version);
         keep_unseen(&mut spec.ports, &before.ports);
         keep_unseen(&mut spec.task.host_ports, &before.task.host_ports);
     }
@@ -150,7 +150,7 @@ pub fn update_command(
     });
     let give_up = give_up.collect::<Result<Vec<_>, _>>()?;
     let (version, at_ms) = (request.version, write_time_ms(context, &spec));
-    Ok((id, Command::UpdateService { id, version, spec, at_ms, give_up }))
+    Ok(ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up }, at_ms))
 }
 
 pub async fn remove_service(
@@ -294,31 +294,6 @@ fn shown(
     shown
 }
 
-/// Proposes a service, in a form that all managers understand.
-async fn propose(
-    context: &Context,
-    mut command: Command,
-    needs: Needs,
-) -> Result<(u64, Reply), Failure> {
-    let proposed = needs::propose(context, command.clone(), needs.clone()).await;
-    let is_too_new = proposed.as_ref().is_err_and(|failure| failure.code == Code::NotUnderstood);
-    let replace =
-        |spec| roles::replace_by_addresses(&context.raft.view().state, Arc::make_mut(spec));
-    if is_too_new && spec_of(&mut command).is_some_and(replace) {
-        return needs::propose(context, command, needs).await;
-    }
-    proposed
-}
-
-fn spec_of(command: &mut Command) -> Option<&mut Arc<ServiceSpec>> {
-    match command {
-        Command::CreateService { spec, .. }
-        | Command::UpdateService { spec, .. }
-        | Command::WriteService { service: ServiceChange::Replace { spec, .. }, .. } => Some(spec),
-        _ => None,
-    }
-}
-
 /// Nobody would reach a service at the port by which workers reach each other.
 fn refuse_ports_of_workers(
     state: &State,
@@ -369,7 +344,12 @@ fn decode(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, Failure> {
 
 fn read(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, Failure> {
     let missing = || Failure::new(Code::InvalidField, "field `spec`: is missing");
-    Ok(spec::service_spec_from_pb(spec.ok_or_else(missing)?)?)
+    let spec = spec.ok_or_else(missing)?;
+    let needed =
+        spec.task.as_ref().and_then(cluster_pb::min_version).map(|field| field.version.into());
+    let mut spec = spec::service_spec_from_pb(spec)?;
+    spec.task.min_version = needed.filter(|needed| *needed >= ClusterVersion::V0_4);
+    Ok(spec)
 }
 
 /// Validates before anything is proposed, so that what is plainly wrong costs the group nothing; `apply` checks

@@ -40,7 +40,7 @@ pub async fn save_snapshot(
         let at = (view.term, view.applied_index);
         // The client of 0.2.0 discards a file that it cannot decode. The client of 0.3.0 saves any state but sends the
         // same request, so a state that 0.2.0 could not read anyway is sent whole instead of being refused.
-        let reduced = if request.any_format { None } else { view.state.without_events_for_0_2() };
+        let reduced = (!request.any_format).then(|| view.state.for_older_clients());
         let state = reduced.as_ref().unwrap_or(&view.state);
         let written = Header::of(state, at, date_ms(), env!("CARGO_PKG_VERSION"))
             .and_then(|header| cluster_archive::write(&header, state, &mut parts));

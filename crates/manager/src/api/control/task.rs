@@ -1,10 +1,10 @@
 //! Tasks as users see them.
 
+use cluster_model::task::{Conditions, StatusReason};
 use cluster_model::{Observed, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::{SilentTasks, explain};
-use cluster_wire::dispatch::NOTHING_LISTENS;
 use cluster_wire::{Code, Failure, object};
 
 use super::page::{page, page_limit};
@@ -62,9 +62,14 @@ impl<'a> Shown<'a> {
         let mut shown = object::task(self.state, task);
         let why = self.held.why(task).or_else(|| self.untaken(task));
         if let Some(why) = why.or_else(|| explain::withheld(self.state, task)) {
+            let conditions = Conditions { failure: task.conditions().failure, ..Conditions::NONE };
+            shown.conditions = cluster_wire::conditions::to_pb(&conditions, &why, &shown.error);
             shown.message = why;
-        } else if shown.message.starts_with(NOTHING_LISTENS) && self.has_end(task) {
-            (shown.ready, shown.message) = (true, String::new());
+        } else if task.conditions().reason == Some(StatusReason::NotListening)
+            && !shown.message.is_empty()
+            && self.has_end(task)
+        {
+            (shown.ready, shown.message, shown.conditions) = (true, String::new(), None);
         }
         shown
     }
@@ -110,15 +115,15 @@ mod tests {
         let mut job = service("job", 1);
         job.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 1 };
         for (id, spec) in [(1, job), (2, service("web", 1))] {
-            let create =
-                Command::CreateService { id: ServiceId(id), spec: Arc::new(spec), at_ms: 1 };
+            let create = Command::create_service(ServiceId(id), Arc::new(spec), 1);
             write(&mut state, create);
         }
         let plan = cluster_planner::plan(&state, Scope::All, 2, &mut Ids::new(1));
         write(&mut state, Command::Plan { at_ms: 2, changes: plan.changes });
         let report = |task: &Task| StatusReport {
             ready: false,
-            message: Some(format!("{NOTHING_LISTENS}80 yet").into()),
+            message: Some("nothing listens on port 80 yet".into()),
+            conditions: StatusReason::NotListening.into(),
             ..StatusReport::new(task.id, Observed::Running, 3)
         };
         let reports = state.tasks().map(|task| (node, report(task))).collect();

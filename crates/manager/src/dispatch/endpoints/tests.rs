@@ -1,9 +1,11 @@
+use cluster_model::ClusterVersion;
 use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::ingress::{IngressChange, Route, Routing};
 use cluster_model::network::{DEFAULT, NetworkSpec, Range};
+use cluster_model::node::Encryption;
 use cluster_model::node::NodeDescription;
 use cluster_model::spec::{Attachment, Mode, PortSpec, Protocol, ServiceSpec};
-use cluster_model::understanding::{Encryption, UNDERSTANDS};
 use cluster_model::{Change, Command, NetworkId, NodeId, Observed, StatusReport, Task, apply};
 use cluster_planner::{Ids, Scope};
 use rand::rngs::StdRng;
@@ -171,10 +173,10 @@ impl Life {
         let address = format!("10.0.{}.1", self.rng.random_range(0..3));
         let mut description = NodeDescription { address, healthy: true, ..Default::default() };
         // One worker has no router.
-        description.set_understands(UNDERSTANDS);
-        description.set_mtu(if id == NodeId(NODES) { 0 } else { 1500 });
+        description.worker.version = ClusterVersion::CURRENT;
+        description.worker.mtu = (id != NodeId(NODES)).then_some(1500);
         let public_key = format!("{:064}", self.rng.random_range(0..3));
-        description.set_encryption(Some(&Encryption { public_key, by_kernel: false }));
+        description.worker.encryption = Some(Encryption { public_key, by_kernel: false });
         self.write(Command::NodeReady { id, description: Box::new(description), at_ms: 1 });
     }
 
@@ -210,7 +212,7 @@ impl Life {
             (0, _) => {
                 let spec = self.spec();
                 let id = ServiceId(self.index + 1000);
-                self.write(Command::CreateService { id, spec, at_ms: 1 });
+                self.write(Command::create_service(id, spec, 1));
             }
             (1, Some((id, version))) => {
                 let mut spec = (*self.spec()).clone();
@@ -218,7 +220,10 @@ impl Life {
                 spec.name.clone_from(&owner.spec.name);
                 let spec = Arc::new(spec);
                 let give_up = Vec::new();
-                self.write(Command::UpdateService { id, version, spec, at_ms: 1, give_up });
+                self.write(Command::from(ServiceWrite::new(
+                    ServiceChange::Update { id, version, spec, give_up },
+                    1,
+                )));
             }
             (2, Some((id, _))) => {
                 self.write(Command::RemoveService { id, at_ms: 1, version: None });
@@ -257,14 +262,10 @@ impl Life {
         let spec = self.state.service(id).expect("it was just listed").spec.clone();
         let route = Route { port: self.rng.random_range(0..2), ..Route::new(&self.host()) };
         let routes = self.rng.random_bool(0.8).then_some(route).into_iter().collect();
-        self.write(Command::WriteRoutedService {
-            volumes: Vec::new(),
-            contents: Vec::new(),
-            service: ServiceChange::Update { id, version, spec, give_up: Vec::new() },
-            after: Vec::new(),
-            routing: Routing { routes, scaling: None },
-            at_ms: 1,
-        });
+        self.write(Command::from(ServiceWrite {
+            routing: Some(Routing { routes, scaling: None }),
+            ..ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up: Vec::new() }, 1)
+        }));
     }
 
     fn spec(&mut self) -> Arc<ServiceSpec> {

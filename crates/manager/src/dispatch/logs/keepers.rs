@@ -8,7 +8,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Mutex;
 
 use cluster_daemon::lock;
-use cluster_model::understanding::KNOWS_MONITORING;
+use cluster_model::ClusterVersion;
 use cluster_model::{Node, NodeId, NodeState};
 use cluster_pb::dispatcher::v1 as pb;
 
@@ -31,14 +31,16 @@ struct Member {
 impl Member {
     fn of(node: &Node) -> Option<Self> {
         let told = &node.description;
-        (node.state == NodeState::Ready && told.understands() >= KNOWS_MONITORING).then(|| Self {
-            zone: zone(node).cloned(),
-            keeper: pb::Keeper {
-                node_id: node.id.to_string(),
-                address: told.address.clone(),
-                mesh_port: told.mesh_port.into(),
-                boot: told.boot,
-            },
+        (node.state == NodeState::Ready && told.worker.version >= ClusterVersion::V0_3).then(|| {
+            Self {
+                zone: zone(node).cloned(),
+                keeper: pb::Keeper {
+                    node_id: node.id.to_string(),
+                    address: told.address.clone(),
+                    mesh_port: told.mesh_port.into(),
+                    boot: told.boot,
+                },
+            }
         })
     }
 }
@@ -91,7 +93,7 @@ mod tests {
 
     fn node(id: u64, zone: &str) -> Node {
         let mut description = NodeDescription::default();
-        description.set_understands(KNOWS_MONITORING);
+        description.worker.version = ClusterVersion::V0_3;
         Node {
             id: NodeId(id),
             version: 0,
@@ -126,7 +128,7 @@ mod tests {
         let mut nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "b")];
         assert_eq!(chosen(&nodes), [3, 3, 1, 1]);
         nodes[2].state = NodeState::Down;
-        nodes[0].description.set_understands(KNOWS_MONITORING - 1);
+        nodes[0].description.worker.version = ClusterVersion::V0_2;
         assert_eq!(chosen(&nodes), [4, 4, 2, 2]);
     }
 

@@ -4,20 +4,25 @@
 //! limits. Placement leaves such nodes out, but a worker that was downgraded may still have a task that waits to
 //! begin. It must not begin, and its user must learn why.
 
-use cluster_model::understanding::{KNOWS_COPIES, KNOWS_VOLUMES};
+use cluster_model::ClusterVersion;
 use cluster_model::{Observed, Service, State, StatusReport, Task, TaskSpec};
 
 const REFUSED: &str = "the worker is of an older release and does not know all options of this \
                        container: upgrade it";
 
 /// Whether this task is one that such a worker never gets. What it runs already stays its own.
-pub(super) fn is_withheld(state: &State, service: &Service, task: &Task, understands: u32) -> bool {
+pub(super) fn is_withheld(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    understands: ClusterVersion,
+) -> bool {
     let reached = task.status.state;
     let is_new = reached <= Observed::Assigned || reached == Observed::Rejected;
     let is_beyond = |spec: &TaskSpec| {
-        let lacks_volumes = understands < KNOWS_VOLUMES && state.uses_volume_objects(spec);
-        let lacks_btrfs = understands < KNOWS_COPIES && state.uses_btrfs(spec);
-        spec.needs() > understands || lacks_volumes || lacks_btrfs
+        let lacks_volumes = understands < ClusterVersion::V0_2 && state.uses_volume_objects(spec);
+        let lacks_btrfs = understands < ClusterVersion::V0_3 && state.uses_btrfs(spec);
+        spec.min_worker_version() > understands || lacks_volumes || lacks_btrfs
     };
     is_new && service.task_spec(task.revision).is_some_and(|spec| is_beyond(spec))
 }

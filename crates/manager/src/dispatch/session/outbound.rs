@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use cluster_model::understanding::KNOWS_ROUTES;
+use cluster_model::ClusterVersion;
 use cluster_model::{ServiceId, State, StatusReport, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
@@ -214,7 +214,7 @@ impl<'a> Outbound<'a> {
     /// Returns whether the worker needs a full set of endpoints.
     fn update_ingress_role(&mut self, state: &State) -> bool {
         let node = state.node(self.who.node).filter(|node| {
-            self.abilities.understands >= KNOWS_ROUTES && state.is_ingress_node(node)
+            self.abilities.understands >= ClusterVersion::V0_3 && state.is_ingress_node(node)
         });
         let has_peers = self.dispatch.endpoints.has_several_ingress_nodes.load(SeqCst);
         let address = node.filter(|_| has_peers).map_or("", |node| &node.description.address);

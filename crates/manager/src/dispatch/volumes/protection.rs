@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use cluster_model::ClusterVersion;
 use cluster_model::secrets::FileKind;
-use cluster_model::understanding::KNOWS_REPLACEMENTS;
 use cluster_model::volume::backup_hosts;
 use cluster_model::volume::backups::{CHECK_SUBSETS, Keep, Work};
 use cluster_model::volume::copies::{Cause, CopyState, SecondCopy};
@@ -197,8 +197,7 @@ fn repository_for_restore(
     id: &str,
 ) -> pb::Repository {
     let mut repository = repository(state, volume, part);
-    let is_older =
-        state.node(node).is_some_and(|it| it.description.understands() < KNOWS_REPLACEMENTS);
+    let is_older = state.node(node).is_some_and(|it| !it.supports(ClusterVersion::V0_4));
     if is_older && id.is_empty() {
         repository.host = backup_hosts::predecessor(&repository.host).to_owned();
     }

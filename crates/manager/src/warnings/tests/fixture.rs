@@ -4,15 +4,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cluster_model::ClusterVersion;
 use cluster_model::alerts::{AlertChange, Destination, Format, Message, TargetSpec};
 use cluster_model::cluster::Secret;
 use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::ingress::certificates::{Certificate, CertificateChange, Source};
 use cluster_model::ingress::{IngressChange, Route, Routing, SettingsChange};
 use cluster_model::log_target::{LogTargetChange, LogTargetSpec};
 use cluster_model::monitoring::MonitoringChange;
 use cluster_model::spec::{Mode, Overlap, RestartCondition, Schedule, ServiceSpec};
-use cluster_model::understanding::UNDERSTANDS;
 use cluster_model::{
     Command, Desired, NodeDescription, NodeId, Observed, ServiceId, State, StatusReport, Task,
     testing,
@@ -120,7 +121,7 @@ impl Fixture {
             healthy: true,
             ..Default::default()
         });
-        description.set_understands(UNDERSTANDS);
+        description.worker.version = ClusterVersion::CURRENT;
         edit(&mut description);
         self.apply(Command::NodeReady { id: NodeId(node), description, at_ms: self.now_ms() });
     }
@@ -135,21 +136,17 @@ impl Fixture {
     }
 
     pub fn routed(&mut self, id: ServiceId, spec: ServiceSpec, routes: Vec<Route>) {
-        self.apply(Command::WriteRoutedService {
-            volumes: Vec::new(),
-            contents: Vec::new(),
-            service: ServiceChange::Create { id, spec: Arc::new(spec) },
-            after: Vec::new(),
-            routing: Routing { routes, scaling: None },
-            at_ms: self.now_ms(),
-        });
+        self.apply(Command::from(ServiceWrite {
+            routing: Some(Routing { routes, scaling: None }),
+            ..ServiceWrite::new(ServiceChange::Create { id, spec: Arc::new(spec) }, self.now_ms())
+        }));
     }
 
     pub fn update(&mut self, edit: impl FnOnce(&mut ServiceSpec)) {
         let web = self.state.service(WEB).unwrap();
         let (version, mut spec, at_ms) = (web.version, web.spec.clone(), self.now_ms());
         edit(Arc::make_mut(&mut spec));
-        self.apply(Command::UpdateService { id: WEB, version, spec, at_ms, give_up: Vec::new() });
+        self.apply(Command::update_service(WEB, version, spec, at_ms));
     }
 
     pub fn remove(&mut self, id: ServiceId) {
@@ -170,11 +167,7 @@ impl Fixture {
             keep_succeeded: kept,
             keep_failed: 1,
         });
-        self.apply(Command::CreateService {
-            id: ServiceId(3),
-            spec: Arc::new(job),
-            at_ms: self.now_ms(),
-        });
+        self.apply(Command::create_service(ServiceId(3), Arc::new(job), self.now_ms()));
     }
 
     pub fn ingress(&mut self, change: SettingsChange) {
@@ -251,7 +244,10 @@ impl Fixture {
         let heard = |id| Some(at_ms - if self.silent.contains(&id) { STEP_MS } else { 0 });
         let changes = liveness::plan(&self.state, &heard, 3000, at_ms).changes;
         self.apply(Command::Plan { at_ms, changes });
-        let reports = self.state.tasks().filter_map(|it| self.report(it)).collect();
+        let reports = self.state.tasks().filter_map(|it| self.report(it));
+        let reports = reports
+            .map(|(node, report)| (node, cluster_model::testing::with_conditions(report)))
+            .collect();
         self.apply(Command::RecordStatus { reports });
         let changes =
             cluster_planner::plan(&self.state, Scope::All, self.observed.now, &mut self.ids)

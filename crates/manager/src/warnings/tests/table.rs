@@ -1,6 +1,7 @@
 //! Every kind of trouble and of warning sends exactly one message when it begins and one when it ends. The matches are
 //! exhaustive, so a new kind does not compile without a row.
 
+use cluster_model::ClusterVersion;
 use cluster_model::alerts::{AlertChange, Kind, Message, Phase, Warning, WarningKind as W};
 use cluster_model::cluster::Secret;
 use cluster_model::ingress::certificates::{
@@ -9,7 +10,6 @@ use cluster_model::ingress::certificates::{
 };
 use cluster_model::ingress::{IngressChange, Route, SettingsChange};
 use cluster_model::spec::{Mode, Overlap};
-use cluster_model::understanding::{KNOWS_MONITORING, KNOWS_ROUTES, UNDERSTANDS};
 use cluster_model::{
     Availability, Command, NodeDescription, NodeId, NodeSpec, Observed, ServiceId, StatusReport,
     Task, testing,
@@ -134,7 +134,7 @@ pub fn warning_row(kind: W) -> Switch {
             let (node, trouble) = (NodeId(5), on.then(|| "port 80 is in use".into()));
             f.apply(Command::ChangeIngress(IngressChange::Trouble { node, trouble }));
         },
-        W::IngressOutdated => |f, on| downgrade(f, on, KNOWS_ROUTES),
+        W::IngressOutdated => |f, on| downgrade(f, on),
         W::IngressConstraintsUnmet => |f, on| {
             let nodes = Vec::from_iter(on.then(|| "node.labels.edge==1".parse().unwrap()));
             f.ingress(SettingsChange { nodes: Some(nodes), ..Default::default() });
@@ -206,7 +206,7 @@ pub fn warning_row(kind: W) -> Switch {
         W::LogLinesLost => |f, on| f.log_progress().lost_lines += u64::from(on),
         W::LogForwardingOutdated => |f, on| {
             f.log_progress();
-            downgrade(f, on, KNOWS_MONITORING);
+            downgrade(f, on);
         },
     }
 }
@@ -239,8 +239,10 @@ fn pause(f: &mut Fixture, id: NodeId, on: bool) {
     f.apply(Command::UpdateNode { id, version, spec, at_ms: f.now_ms() });
 }
 
-fn downgrade(f: &mut Fixture, on: bool, below: u32) {
-    f.describe(5, |it| it.set_understands(if on { below - 1 } else { UNDERSTANDS }));
+fn downgrade(f: &mut Fixture, on: bool) {
+    f.describe(5, |it| {
+        it.worker.version = if on { ClusterVersion::V0_2 } else { ClusterVersion::CURRENT }
+    });
 }
 
 fn from_leader(f: &mut Fixture, on: bool, kind: W) {

@@ -1,5 +1,6 @@
 //! A worker played by a test: speaks the dispatcher's protocol and runs nothing.
 
+use cluster_model::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ pub struct Worker {
     pub held: Vec<u8>,
     /// It answers questions about images.
     pub has_images: bool,
-    pub understands: u32,
+    pub understands: ClusterVersion,
     pub lacks_btrfs: bool,
     pub knows_exec: bool,
 }
@@ -41,7 +42,7 @@ impl Worker {
             boot: 1,
             held: Vec::new(),
             has_images: false,
-            understands: cluster_model::understanding::UNDERSTANDS,
+            understands: ClusterVersion::CURRENT,
             lacks_btrfs: false,
             knows_exec: true,
         }
@@ -62,7 +63,7 @@ impl Worker {
             description: Some(description),
             held: self.held.clone(),
             knows_image_requests: self.has_images,
-            understands: self.understands,
+            understands: self.understands.into(),
             knows_exec: self.knows_exec,
             mtu: 0,
             encryption: None,

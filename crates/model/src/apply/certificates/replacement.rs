@@ -15,7 +15,7 @@ impl Step<'_> {
     pub(super) fn retire_upload(&mut self, name: &str, date_ms: u64) -> Result<(), Refusal> {
         let all = self.state.certificates();
         let Some(upload) = all.uploaded.get(name) else { return Ok(()) };
-        let upload = Arc::new(upload.0.clone());
+        let upload = upload.clone();
         let uses_upload = |host: &&String| all.uploaded_for(host).is_some_and(|it| it.0 == name);
         let hosts = self.state.routes().map(|(route, _)| &route.host);
         let mut hosts: Vec<String> = hosts.filter(uses_upload).cloned().collect();

@@ -1,9 +1,9 @@
 //! Removes set-aside data before it expires, to free its space.
 
 use super::not_now;
+use crate::ClusterVersion;
 use crate::apply::Step;
 use crate::command::Refusal;
-use crate::understanding::REMOVES_ASIDES;
 use crate::volume::change::PartAt;
 use crate::volume::restoring::{Origin, Restore};
 
@@ -28,7 +28,7 @@ impl Step<'_> {
             return Err(not_now(at, &format!("needs {name} for a restore; wait for its end")));
         }
         let node = self.state.node(aside.node);
-        if let Some(node) = node.filter(|node| node.description.understands() < REMOVES_ASIDES) {
+        if let Some(node) = node.filter(|node| !node.supports(ClusterVersion::V0_4)) {
             return Err(Refusal::NotNow(format!("upgrade the worker of {} first", node.name)));
         }
         self.change_part(&at.volume, at.part, at_ms, |_, part| {

@@ -1,10 +1,10 @@
 //! Parts get earlier data: from a backup, a snapshot, or what was set aside.
 
 use super::not_now;
+use crate::ClusterVersion;
 use crate::apply::Step;
 use crate::command::Refusal;
 use crate::id::NodeId;
-use crate::understanding::KNOWS_COPIES;
 use crate::volume::backups::Method;
 use crate::volume::change::{Earlier, PartAt};
 use crate::volume::restoring::{Aside, AsideCause, Origin, Restore, RestoreSet};
@@ -301,7 +301,7 @@ impl Step<'_> {
 
     fn restoring_node(&self, id: NodeId) -> Result<(), Refusal> {
         let node = self.working_node(id)?;
-        match node.description.understands() >= KNOWS_COPIES {
+        match node.supports(ClusterVersion::V0_3) {
             true => Ok(()),
             false => Err(Refusal::NotNow(format!("upgrade the worker of {} first", node.name))),
         }

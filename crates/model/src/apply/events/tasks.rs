@@ -5,8 +5,9 @@ use std::sync::Arc;
 use crate::apply::Step;
 use crate::event::{Event, Happened, Kind, Topic};
 use crate::id::NodeId;
+use crate::legacy::messages::without_unhealthy_label;
 use crate::state::State;
-use crate::task::{Moved, Observed, Reason, Task, UNHEALTHY};
+use crate::task::{FailureReason, Moved, Observed, Reason, Task};
 
 /// Of a process that SIGKILL ended.
 const KILLED: i32 = 137;
@@ -30,15 +31,17 @@ impl Step<'_> {
         let details = &new.status.details;
         let (exit_code, why) = (details.exit_code, details.error.clone().unwrap_or_default());
         let unhealthy = |text: &str| {
-            let why = text.strip_prefix(UNHEALTHY)?.trim_start_matches([':', ' ']);
-            Some(Happened::Unhealthy { why: Arc::from(why) })
+            Some(Happened::Unhealthy { why: Arc::from(without_unhealthy_label(text)) })
         };
         match new.status.state {
             Observed::Failed if new.status.oom && exit_code == Some(KILLED) => {
                 Some(Happened::OutOfMemory)
             }
             Observed::Failed | Observed::Rejected | Observed::Lost => {
-                unhealthy(&why).or(Some(Happened::Failed { exit_code, why }))
+                match details.conditions.failure {
+                    Some(FailureReason::Unhealthy) => unhealthy(&why),
+                    _ => Some(Happened::Failed { exit_code, why }),
+                }
             }
             Observed::Complete => {
                 let is_job = self.state.service(new.service)?.spec.mode.is_job();
@@ -48,7 +51,7 @@ impl Step<'_> {
                 (exit_code == Some(KILLED) && !why.is_empty()).then_some(Happened::Killed { why })
             }
             _ if old.is_unhealthy() => None,
-            _ => unhealthy(details.message.as_deref()?),
+            _ => unhealthy(details.message.as_deref().unwrap_or_default()),
         }
     }
 

@@ -177,15 +177,18 @@ fn validity_has_bounds_and_confirmations_do_not_wake_nodes() {
 #[test]
 fn a_state_of_an_older_release_reads_without_it() {
     let mut world = World::new();
-    let bytes = postcard::to_stdvec(&world.state).unwrap();
+    let encode = |state: &State| {
+        let mut bytes = Vec::new();
+        crate::format::encode_state(state, &mut bytes).unwrap();
+        bytes
+    };
+    let decode = |mut bytes: &[u8]| crate::format::decode_state(&mut bytes).ok();
+    let bytes = encode(&world.state);
     let (last, older) = bytes.split_last().unwrap();
     assert_eq!(*last, 0, "none");
-    let read: State = postcard::from_bytes(older).unwrap();
-    assert_eq!(read, world.state);
+    assert_eq!(decode(older).as_ref(), Some(&world.state));
     world.rotate().unwrap();
-    let bytes = postcard::to_stdvec(&world.state).unwrap();
-    let read: State = postcard::from_bytes(&bytes).unwrap();
-    assert_eq!(read, world.state);
-    let cut = postcard::from_bytes::<State>(&bytes[..bytes.len() - 1]);
-    assert!(cut.is_err(), "what is there must read");
+    let bytes = encode(&world.state);
+    assert_eq!(decode(&bytes), Some(world.state));
+    assert_eq!(decode(&bytes[..bytes.len() - 1]), None, "a truncated table is an error");
 }

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use super::fixture::Fixture;
+use crate::ClusterVersion;
 use crate::alerts::*;
 use crate::cluster::Secret;
 use crate::command::{Command, Refusal};
 use crate::monitoring::MonitoringChange;
+use crate::testing::oldest_reader;
 
 fn change(fixture: &mut Fixture, change: AlertChange) -> Result<(), String> {
     let command = Command::ChangeMonitoring { change: MonitoringChange::Alerts(change), at_ms: 7 };
@@ -130,12 +132,14 @@ fn only_targets_with_new_formats_or_headers_exclude_older_managers() {
         let create = AlertChange::Create { name: "ops".into(), spec: Box::new(spec) };
         Command::ChangeMonitoring { change: MonitoringChange::Alerts(create), at_ms: 7 }
     };
-    assert_eq!(command(Format::Json, Some("token".into())).set(), 12);
-    for (format, set, state_format) in
-        [(Format::Slack, 10, 9), (Format::Teams, 12, 10), (Format::Text, 12, 10)]
-    {
+    assert_eq!(command(Format::Json, Some("token".into())).min_version(), ClusterVersion::V0_4);
+    let (old, new) = (ClusterVersion::V0_3, ClusterVersion::V0_4);
+    for (format, version) in [(Format::Slack, old), (Format::Teams, new), (Format::Text, new)] {
         let mut fixture = Fixture::default();
         fixture.apply(command(format, None)).unwrap();
-        assert_eq!((command(format, None).set(), fixture.state.format()), (set, state_format));
+        assert_eq!(
+            (command(format, None).min_version(), oldest_reader(&fixture.state)),
+            (version, version)
+        );
     }
 }

@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use super::fixture::{Fixture, WEB};
+use crate::ClusterVersion;
 use crate::cluster::Secret;
+use crate::command::ServiceWrite;
 use crate::command::{Command, Refusal, Reply, ServiceChange};
 use crate::ingress::certificates::{
     Account, Certificate, CertificateChange, Challenge, HostStep, InternalCa, IssuanceStep, Order,
     Source,
 };
 use crate::ingress::{IngressChange, Route, Routing, SettingsChange};
+use crate::testing::oldest_reader;
 
 const PUBLIC: &str = "app.example.com";
 const PRIVATE: &str = "app.lab.internal";
@@ -81,14 +84,13 @@ impl Fixture {
         let (version, mut spec) = (known.version, known.spec.clone());
         Arc::make_mut(&mut spec).ports.clear();
         let routes = hosts.iter().copied().map(Route::new).collect();
-        self.apply(Command::WriteRoutedService {
-            volumes: Vec::new(),
-            contents: Vec::new(),
-            service: ServiceChange::Update { id: WEB, version, spec, give_up: Vec::new() },
-            after: Vec::new(),
-            routing: Routing { routes, scaling: None },
-            at_ms: 6,
-        })
+        self.apply(Command::from(ServiceWrite {
+            routing: Some(Routing { routes, scaling: None }),
+            ..ServiceWrite::new(
+                ServiceChange::Update { id: WEB, version, spec, give_up: Vec::new() },
+                6,
+            )
+        }))
         .unwrap();
     }
 
@@ -207,7 +209,7 @@ fn a_ca_rotation_has_two_steps_and_tolerates_repeated_commands() {
     let begin = |root: &str| CertificateChange::BeginCaRotation(ca(root));
     let finish = |root: &str| CertificateChange::FinishCaRotation { certificate_pem: root.into() };
     for change in [begin("new"), finish("new")] {
-        assert_eq!(Command::ChangeCertificates(change).set(), 12);
+        assert_eq!(Command::ChangeCertificates(change).min_version(), ClusterVersion::V0_4);
     }
     let mut fixture = Fixture::ordering();
     assert!(fixture.certify(begin("new")).is_err(), "there is no CA to rotate");
@@ -216,7 +218,10 @@ fn a_ca_rotation_has_two_steps_and_tolerates_repeated_commands() {
 
     fixture.certify(begin("stolen")).unwrap();
     fixture.certify(begin("new")).unwrap();
-    assert_eq!((fixture.state.certificates().ca(), fixture.state.format()), (Some(&ca("old")), 10));
+    assert_eq!(
+        (fixture.state.certificates().ca(), oldest_reader(&fixture.state)),
+        (Some(&ca("old")), ClusterVersion::V0_4)
+    );
     assert!(fixture.certify(finish("stolen")).is_err());
 
     for change in [finish("new"), finish("new"), begin("new")] {
@@ -224,6 +229,6 @@ fn a_ca_rotation_has_two_steps_and_tolerates_repeated_commands() {
         let all = fixture.state.certificates();
         assert_eq!((all.ca(), all.next_ca(), all.ca_generation()), (Some(&ca("new")), None, 1));
         assert!(all.serving(PRIVATE).is_some(), "it is served until it is replaced");
-        assert_eq!(fixture.state.format(), 10);
+        assert_eq!(oldest_reader(&fixture.state), ClusterVersion::V0_4);
     }
 }

@@ -5,17 +5,17 @@ use crate::command::Command;
 use crate::fit::{Obstacle, Seeker, fixed};
 use crate::id::{NetworkId, NodeId};
 use crate::network::{DEFAULT, NetworkSpec};
+use crate::node::Encryption;
 use crate::task::Desired;
-use crate::understanding::Encryption;
 
 /// A node says that it has a router, and whether its kernel encrypts; `None`: nothing does.
 fn hello(fixture: &mut Fixture, node: u64, by_kernel: Option<bool>) {
     let id = NodeId(node);
     let mut description = fixture.state.node(id).expect("known").description.clone();
-    description.set_mtu(1500);
+    description.worker.mtu = Some(1500);
     let public_key = format!("{node:064}");
     let encryption = by_kernel.map(|by_kernel| Encryption { public_key, by_kernel });
-    description.set_encryption(encryption.as_ref());
+    description.worker.encryption = encryption;
     fixture
         .apply(Command::NodeReady { id, description: Box::new(description), at_ms: 7 })
         .expect("ready");

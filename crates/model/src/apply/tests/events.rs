@@ -1,7 +1,10 @@
 //! Which events commands write, and how many are kept.
 
 use super::fixture::{Fixture, WEB, new_task, spec};
+use crate::ClusterVersion;
+use crate::Envelope;
 use crate::cluster::Secret;
+use crate::command::ServiceWrite;
 use crate::command::{Command, NewTask, ServiceChange, StatusReport};
 use crate::event::{BYTES_MAX, Cursor, EVENTS_MAX, Event, Happened, History, KEPT_MS, Kind};
 use crate::id::{NodeId, ServiceId, TaskId};
@@ -9,6 +12,8 @@ use crate::ingress::{IngressChange, SettingsChange};
 use crate::monitoring::MonitoringChange;
 use crate::scraping::{MetricsCa, ScrapingChange};
 use crate::task::{Desired, Moved, Observed, Reason};
+use crate::testing::oldest_reader;
+use crate::testing::round_trip;
 use crate::{Change, State};
 
 fn begun(mut fixture: Fixture) -> Fixture {
@@ -25,28 +30,32 @@ fn texts(fixture: &Fixture) -> Vec<String> {
     events(&fixture.state).iter().map(|(_, event)| event.to_string()).collect()
 }
 
-fn by_anna(command: Command) -> Command {
-    Command::By { user: "anna".into(), at_ms: 9, command: Box::new(command) }
+fn by_anna(command: Command) -> Envelope {
+    Envelope { user: "anna".into(), at_ms: Some(9), ..command.into() }
 }
 
 fn end(fixture: &mut Fixture, task: u64, at_ms: u64, edit: impl FnOnce(&mut StatusReport)) {
     let mut report = StatusReport::new(TaskId(task), Observed::Failed, at_ms);
     (report.exit_code, report.error) = (Some(1), Some("exited with code 1".into()));
     edit(&mut report);
-    fixture.apply(Command::RecordStatus { reports: vec![(NodeId(1), report)] }).unwrap();
+    fixture
+        .apply(Command::RecordStatus {
+            reports: vec![(NodeId(1), crate::testing::with_conditions(report))],
+        })
+        .unwrap();
 }
 
 #[test]
 fn a_cluster_with_older_managers_has_none() {
     let fixture = Fixture::web();
     assert!(fixture.state.events().is_none());
-    assert_eq!(fixture.state.format(), 1);
-    assert_eq!(begun(fixture).state.format(), 9);
+    assert_eq!(oldest_reader(&fixture.state), ClusterVersion::V0_2);
+    assert_eq!(oldest_reader(&begun(fixture).state), ClusterVersion::V0_3);
 }
 
 #[test]
 fn a_state_is_reduced_for_0_2_only_if_it_loses_nothing_but_events() {
-    assert_eq!(begun(Fixture::web()).state.without_events_for_0_2(), Some(Fixture::web().state));
+    assert_eq!(begun(Fixture::web()).state.for_older_clients(), Fixture::web().state);
 
     let ca = MetricsCa { certificate: "root".into(), key: Secret::new("key".into()) };
     let token = ScrapingChange::FirstToken { sha256: "0".repeat(64), ca };
@@ -57,18 +66,18 @@ fn a_state_is_reduced_for_0_2_only_if_it_loses_nothing_but_events() {
     ] {
         let mut fixture = begun(Fixture::web());
         fixture.apply(command).unwrap();
-        assert_eq!(fixture.state.without_events_for_0_2(), None);
+        assert_eq!(fixture.state.for_older_clients(), fixture.state);
     }
     let mut fixture = begun(Fixture::web());
     fixture.update(WEB, |spec| spec.task.container.options.log.keep_off = true).unwrap();
-    assert_eq!(fixture.state.without_events_for_0_2(), None);
+    assert_eq!(fixture.state.for_older_clients(), fixture.state);
 }
 
 #[test]
 fn changes_name_their_user_and_a_refused_one_leaves_nothing() {
     let mut fixture = begun(Fixture::default());
     fixture.join(NodeId(1));
-    let create = |id| Command::CreateService { id, spec: spec("web", &[]).into(), at_ms: 3 };
+    let create = |id| Command::create_service(id, spec("web", &[]).into(), 3);
     fixture.apply(by_anna(create(WEB))).unwrap();
     fixture.apply(by_anna(create(ServiceId(2)))).unwrap_err();
     fixture.update(WEB, |spec| spec.task.container.image = "web:2".into()).unwrap();
@@ -189,7 +198,7 @@ fn a_command_that_is_applied_twice_has_its_events_once() {
         at_ms: 9,
     });
     let exec = Event { user: "ben".into(), ..Event::new(9, Kind::Access, "web.1", Happened::Exec) };
-    let seen = Command::RecordEvents { events: vec![exec], at_ms: 9 };
+    let seen = Envelope::from(Command::RecordEvents { events: vec![exec], at_ms: 9 });
     for command in [&login, &seen, &login, &seen] {
         fixture.apply(command.clone()).unwrap();
     }
@@ -203,7 +212,10 @@ fn a_command_that_is_applied_twice_has_its_events_once() {
 fn a_queued_change_names_its_user_and_its_end() {
     let mut fixture = begun(Fixture::default());
     let change = ServiceChange::Create { id: WEB, spec: spec("web", &[]).into() };
-    let queue = by_anna(Command::QueueChange { change, volumes: vec![], after: vec![], at_ms: 9 });
+    let queue = by_anna(Command::from(ServiceWrite {
+        after: Some(vec![]),
+        ..ServiceWrite::new(change, 9)
+    }));
     fixture.apply(queue.clone()).unwrap();
     fixture.apply(queue).unwrap();
     let changes = vec![("web".into(), fixture.index)];
@@ -250,15 +262,7 @@ fn a_state_that_was_stored_is_the_same_and_goes_on_counting() {
         fixture.running(task, 1, 1);
         end(&mut fixture, task, task, |_| {});
     }
-    let read: State = postcard::from_bytes(&postcard::to_stdvec(&fixture.state).unwrap()).unwrap();
+    let read: State = round_trip(&fixture.state);
     assert_eq!(read, fixture.state);
     assert!(!read.has_had_protection());
-}
-
-#[test]
-fn a_carried_command_carries_no_other() {
-    let read = |command| postcard::from_bytes::<Command>(&postcard::to_stdvec(&command).unwrap());
-    let once = by_anna(Command::RemoveManager { id: NodeId(1) });
-    assert!(read(by_anna(once.clone())).is_err());
-    assert_eq!(read(once.clone()), Ok(once));
 }

@@ -43,10 +43,10 @@ impl Fixture {
         fixture
     }
 
-    pub fn apply(&mut self, command: Command) -> Result<Reply, Refusal> {
+    pub fn apply(&mut self, command: impl Into<crate::Envelope>) -> Result<Reply, Refusal> {
         let before = self.state.clone();
         self.index += 1;
-        let reply = super::super::apply(&mut self.state, self.index, &command).reply;
+        let reply = crate::apply_entry(&mut self.state, self.index, &command.into()).reply;
         if reply.is_err() {
             assert_eq!(self.state, before, "a refused command changed something");
         }
@@ -72,7 +72,7 @@ impl Fixture {
     }
 
     pub fn create(&mut self, id: ServiceId, spec: ServiceSpec) -> Result<Reply, Refusal> {
-        self.apply(Command::CreateService { id, spec: Arc::new(spec), at_ms: 3 })
+        self.apply(Command::create_service(id, Arc::new(spec), 3))
     }
 
     pub fn update(
@@ -84,7 +84,7 @@ impl Fixture {
         let mut spec = (*service.spec).clone();
         edit(&mut spec);
         let (version, spec) = (service.version, Arc::new(spec));
-        self.apply(Command::UpdateService { id, version, spec, at_ms: 4, give_up: vec![] })
+        self.apply(Command::update_service(id, version, spec, 4))
     }
 
     /// Applies one step and answers whether it was taken.

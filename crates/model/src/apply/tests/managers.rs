@@ -1,5 +1,6 @@
 use super::fixture::Fixture;
 use super::nodes::cluster;
+use crate::ClusterVersion;
 use crate::command::{Command, Refusal};
 use crate::{Manager, NodeId, Upkeep};
 
@@ -35,7 +36,7 @@ fn lease_changes_within_bounds_and_only_at_the_version_read() {
         assert!(matches!(refused, Err(Refusal::Invalid(_))), "{lease_ms}");
     }
     let command = Command::SetLease { version, lease_ms: 2_000 };
-    assert!(command.set() > 11, "managers of 0.3.0 must not receive it");
+    assert!(command.min_version() > ClusterVersion::V0_3, "managers of 0.3.0 must not receive it");
     fixture.apply(command.clone()).unwrap();
     assert_eq!(fixture.state.cluster().unwrap().lease_ms, 2_000);
     assert!(matches!(fixture.apply(command), Err(Refusal::VersionMoved { .. })));

@@ -163,7 +163,8 @@ fn only_what_is_over_is_deleted() {
 fn explanations_stay_until_a_node_is_found() {
     let mut fixture = Fixture::web();
     assert!(fixture.add(10, new_task(1, Desired::Running)));
-    let explain = Change::Explain { task: TaskId(10), message: "no room".into() };
+    let explain =
+        Change::Explain { reason: Default::default(), task: TaskId(10), message: "no room".into() };
     assert!(fixture.change(explain.clone()));
     assert_eq!(fixture.task(10).status.details.message.as_deref(), Some("no room"));
     assert!(fixture.assign(10, 1));

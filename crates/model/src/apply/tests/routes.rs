@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use super::fixture::{Fixture, WEB, spec};
+use crate::ClusterVersion;
+use crate::command::ServiceWrite;
 use crate::command::{Change, Command, Refusal, Reply, ServiceChange};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::ingress::{IngressChange, Route, Routing, Scaling, Tls};
@@ -10,6 +12,8 @@ use crate::queue::{Condition, Dependency};
 use crate::spec::{Mode, PortSpec, ServiceSpec};
 use crate::state::State;
 use crate::task::Desired;
+use crate::testing::oldest_reader;
+use crate::testing::round_trip;
 
 const API: ServiceId = ServiceId(2);
 
@@ -23,7 +27,13 @@ fn routing(routes: &[&str]) -> Routing {
 
 fn write(service: ServiceChange, after: Vec<Dependency>, routing: Routing) -> Command {
     let (volumes, contents) = (Vec::new(), Vec::new());
-    Command::WriteRoutedService { volumes, contents, service, after, routing, at_ms: 6 }
+    Command::from(ServiceWrite {
+        volumes,
+        contents,
+        routing: Some(routing),
+        after: Some(after).filter(|after: &Vec<_>| !after.is_empty()),
+        ..ServiceWrite::new(service, 6)
+    })
 }
 
 fn api() -> ServiceChange {
@@ -109,7 +119,7 @@ fn ports_80_and_443_are_published_or_serve_routes() {
 
     fixture.route(routing(&[]), |spec| spec.ports.push(PortSpec::new(80, 80))).unwrap();
     assert!(fixture.is_announced());
-    assert!(fixture.state.format() < 7, "nothing of routes is left");
+    assert!(oldest_reader(&fixture.state) == ClusterVersion::V0_2, "nothing of routes is left");
 }
 
 #[test]
@@ -147,8 +157,8 @@ fn a_routed_task_is_withdrawn_before_it_stops() {
 fn a_stored_state_has_its_routes_back() {
     let mut fixture = Fixture::routed();
     fixture.apply(write(api(), Vec::new(), routing(&["*.example.com/api"]))).unwrap();
-    let read: State = postcard::from_bytes(&postcard::to_stdvec(&fixture.state).unwrap()).unwrap();
-    assert_eq!((read.format(), &read), (7, &fixture.state));
+    let read: State = round_trip(&fixture.state);
+    assert_eq!((oldest_reader(&read), &read), (ClusterVersion::V0_3, &fixture.state));
 }
 
 #[test]
@@ -252,7 +262,10 @@ fn tasks_are_given_up_only_as_far_as_the_scaled_replicas_shrink() {
         let (version, mut spec) = (service.version, service.spec.clone());
         Arc::make_mut(&mut spec).mode = Mode::Replicated { replicas };
         let give_up = (1..=4).map(TaskId).collect();
-        let update = Command::UpdateService { id: WEB, version, spec, at_ms: 10, give_up };
+        let update = Command::from(ServiceWrite::new(
+            ServiceChange::Update { id: WEB, version, spec, give_up },
+            10,
+        ));
         let refusal = fixture.apply(update).unwrap_err().to_string();
         assert!(refusal.contains(&format!("shrinks by {fewer}")), "{replicas}: {refusal}");
     }

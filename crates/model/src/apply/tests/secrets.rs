@@ -1,12 +1,14 @@
 //! Secrets and configs: versions, those who follow them, and those who went back.
 
 use super::fixture::{Fixture, WEB, new_task, spec};
+use crate::ClusterVersion;
 use crate::command::{Change, Command, Refusal, Reply};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::secrets::template::{TemplateReader, fill};
 use crate::secrets::{Content, FileKind, FileUse};
 use crate::spec::{Mode, ServiceSpec};
 use crate::task::Desired;
+use crate::testing::oldest_reader;
 
 const NAME: &str = "password";
 
@@ -103,10 +105,10 @@ fn writable_secret_is_accepted_and_kept_from_older_managers() {
     let mut wanted = spec("keys", &[]);
     uses(0)(&mut wanted);
     wanted.task.container.options.files[0].writable = true;
-    let command = Command::CreateService { id: ServiceId(201), spec: wanted.into(), at_ms: 3 };
-    assert_eq!(command.set(), 12);
+    let command = Command::create_service(ServiceId(201), wanted.into(), 3);
+    assert_eq!(command.min_version(), ClusterVersion::V0_4);
     fixture.apply(command).expect("created");
-    assert_eq!(fixture.state.format(), 10);
+    assert_eq!(oldest_reader(&fixture.state), ClusterVersion::V0_4);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::fixture::{Fixture, WEB, new_task, spec};
+use crate::command::ServiceWrite;
 use crate::command::{Command, Refusal, Reply, ServiceChange};
 use crate::endpoint;
 use crate::id::{NodeId, ServiceId};
@@ -85,8 +86,7 @@ fn an_update_needs_the_version_that_was_read_and_the_same_name() {
     let service = fixture.state.service(WEB).expect("known");
     assert_eq!((service.revision, service.spec.replicas()), (1, 5));
     let (current, stale) = (service.version, service.spec.clone());
-    let command =
-        Command::UpdateService { id: WEB, version: read, spec: stale, at_ms: 5, give_up: vec![] };
+    let command = Command::update_service(WEB, read, stale, 5);
     let moved = Refusal::VersionMoved { kind: "service".into(), read, current };
     assert_eq!(fixture.apply(command), Err(moved));
     let renamed = fixture.update(WEB, |spec| spec.name = "new".into());
@@ -161,7 +161,11 @@ fn replace(fixture: &mut Fixture, version: u64, spec: ServiceSpec) -> Result<Rep
     let spec = Arc::new(spec);
     let service = ServiceChange::Replace { old: WEB, version, id: OTHER, spec };
     let (volumes, contents) = (Vec::new(), Vec::new());
-    fixture.apply(Command::WriteService { volumes, contents, service, at_ms: 9 })
+    fixture.apply(Command::from(ServiceWrite {
+        volumes,
+        contents,
+        ..ServiceWrite::new(service, 9)
+    }))
 }
 
 #[test]

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::ClusterVersion;
 use crate::apply::Step;
 use crate::command::{Refusal, Reply};
 use crate::id::NodeId;
 use crate::node::Node;
-use crate::understanding::KNOWS_COPIES;
 use crate::validate::{self, Invalid};
 use crate::volume::{Part, PartName, Volume, VolumeSpec};
 
@@ -86,7 +86,7 @@ impl Step<'_> {
         }
         for (home, needed) in needed {
             let node = self.existing_node(home)?;
-            if node.description.understands() < KNOWS_COPIES {
+            if !node.supports(ClusterVersion::V0_3) {
                 let name = &node.name;
                 return Err(Refusal::NotNow(format!("upgrade the worker of {name} first")));
             }
@@ -118,7 +118,7 @@ impl Step<'_> {
         copies.for_each(|node| *parts.entry(node).or_default() += 1);
         let is_short = |(home, count): (NodeId, u128)| {
             let node = self.state.node(home)?;
-            let room = node.description.volume_room()?;
+            let room = node.description.worker.volume_capacity_bytes?;
             let wanted = self.state.volume_bytes(home).saturating_add(more.saturating_mul(count));
             (wanted > u128::from(room)).then_some(node)
         };

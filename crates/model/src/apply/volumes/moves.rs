@@ -1,11 +1,11 @@
 //! Parts on their way to other nodes.
 
+use crate::ClusterVersion;
 use crate::apply::Step;
 use crate::command::{Refusal, Reply};
 use crate::event::{Event, Happened};
 use crate::id::NodeId;
 use crate::node::Availability;
-use crate::understanding::KNOWS_COPIES;
 use crate::volume::copies::SecondCopy;
 use crate::volume::moving::{Copied, Transfer, Trouble};
 use crate::volume::{Part, PartCopy, PartName, Volume};
@@ -41,7 +41,7 @@ impl Step<'_> {
         if kept.epoch > 0 && !kept.is_settled() || kept.restore.is_some() {
             return not_now("is being restored or taken over, or its home is gone");
         }
-        let is_older = self.existing_node(to)?.description.understands() < KNOWS_COPIES;
+        let is_older = self.existing_node(to)?.description.worker.version < ClusterVersion::V0_3;
         if is_older && volume.next_form(kept).is_some() {
             return not_now("needs btrfs; upgrade the worker of that node first");
         }

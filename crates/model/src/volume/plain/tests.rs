@@ -82,6 +82,6 @@ fn a_removed_node_takes_its_data_along() {
     assert!(!fixture.assign(11, 2));
     let gone = crate::Command::RemoveNode { id: NodeId(1), force: false, at_ms: 9 };
     fixture.apply(gone).expect("removed");
-    assert_eq!(fixture.state.tables.newer, None, "nothing is left that the first release lacks");
+    assert!(fixture.state.tables.volume_homes.is_empty());
     assert!(fixture.assign(11, 2));
 }

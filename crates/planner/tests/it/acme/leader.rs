@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cluster_model::cluster::Secret;
 use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::ingress::certificates::{
     Account, Certificate, CertificateChange, DnsProblem, HostStep, IssuanceStep, Order, Source,
 };
@@ -68,14 +69,10 @@ impl Leader {
     pub fn route<T: AsRef<str>>(&mut self, id: u64, hosts: &[T]) {
         let spec = Arc::new(spec(&format!("web-{id}"), 0));
         let routes = hosts.iter().map(|host| Route::new(host.as_ref())).collect();
-        self.apply(Command::WriteRoutedService {
-            volumes: Vec::new(),
-            contents: Vec::new(),
-            service: ServiceChange::Create { id: ServiceId(id), spec },
-            after: Vec::new(),
-            routing: Routing { routes, scaling: None },
-            at_ms: 0,
-        });
+        self.apply(Command::from(ServiceWrite {
+            routing: Some(Routing { routes, scaling: None }),
+            ..ServiceWrite::new(ServiceChange::Create { id: ServiceId(id), spec }, 0)
+        }));
     }
 
     pub fn remove(&mut self, id: u64) {

@@ -1,6 +1,6 @@
 //! Users remove data that was set aside.
 
-use cluster_model::understanding::KNOWS_DOCKER;
+use cluster_model::ClusterVersion;
 use cluster_model::volume::change::Earlier;
 
 use super::backups::backed_up;
@@ -24,11 +24,11 @@ fn aside_is_removed_unless_a_restore_reads_it_or_its_worker_is_too_old() {
     remove(&mut world).expect_err("it is being read");
     world.finish("data", Some("no way"));
 
-    let understands = world.state.node(home).expect("it is there").description.understands();
-    equip(&mut world, home, |it| it.set_understands(KNOWS_DOCKER));
+    let understands = world.state.node(home).expect("it is there").description.worker.version;
+    equip(&mut world, home, |it| it.worker.version = ClusterVersion::V0_3);
     let refusal = remove(&mut world).expect_err("it would keep the data").to_string();
     assert!(refusal.contains("upgrade the worker"), "{refusal}");
-    equip(&mut world, home, |it| it.set_understands(understands));
+    equip(&mut world, home, |it| it.worker.version = understands);
 
     remove(&mut world).expect("removed");
     let part = world.part("data");

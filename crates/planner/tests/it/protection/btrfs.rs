@@ -10,7 +10,7 @@ use super::*;
 
 fn report_btrfs(world: &mut World, id: NodeId, has_btrfs: bool) {
     let mut description = Box::new(world.state.node(id).expect("known").description.clone());
-    description.set_lacks_btrfs(!has_btrfs);
+    description.worker.lacks_btrfs = !has_btrfs;
     world.apply(Command::NodeReady { id, description, at_ms: world.now_ms }).expect("ready");
 }
 

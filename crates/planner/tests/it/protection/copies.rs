@@ -1,7 +1,9 @@
 //! Where second copies go, and when they take over.
 
+use cluster_model::ClusterVersion;
 use cluster_model::event::Happened;
 use cluster_model::spec::Disconnect;
+use cluster_model::testing::oldest_reader;
 use cluster_model::volume::change::Earlier;
 use cluster_model::volume::copies::{Cause, LEASE_OVER_MS};
 use cluster_model::volume::protection::Form;
@@ -237,7 +239,7 @@ fn a_drained_node_keeps_the_copies_of_a_task_until_all_replacements_are_current(
     world.protect(1);
     let new = fill_replacement(&mut world, "data");
     world.protect(60);
-    assert_eq!((world.second("data"), world.state.format()), (&old, 10));
+    assert_eq!((world.second("data"), oldest_reader(&world.state)), (&old, ClusterVersion::V0_4));
     assert_eq!((world.state.discards().count(), drain_waits(&world, old.node).len()), (0, 3));
 
     fill_replacement(&mut world, "log");
@@ -248,7 +250,7 @@ fn a_drained_node_keeps_the_copies_of_a_task_until_all_replacements_are_current(
         assert!(second.state == CopyState::Current && second.is_surely_leased());
     }
     assert_eq!(drain_waits(&world, old.node), [""; 0]);
-    assert!(world.state.format() < 10);
+    assert!(oldest_reader(&world.state) < ClusterVersion::V0_4);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The volumes of one task are backed up and restored as a set.
 
-use cluster_model::understanding::KNOWS_DOCKER;
+use cluster_model::ClusterVersion;
+use cluster_model::testing::oldest_reader;
 use cluster_model::volume::Per;
 use cluster_model::volume::backups::Run;
 
@@ -50,7 +51,7 @@ fn volumes_with_the_same_schedule_begin_together() {
     let [data, log] = runs(&world)[..] else { panic!("{:?}", runs(&world)) };
     assert_eq!(data.set, VOLUMES.map(|volume| world.at(volume)));
     assert!(data.set == log.set && data.ticket != log.ticket && !data.awaits_repository);
-    assert_eq!(world.state.format(), 10);
+    assert_eq!(oldest_reader(&world.state), ClusterVersion::V0_4);
 }
 
 #[test]
@@ -106,14 +107,17 @@ fn backups_go_on_with_older_workers_and_managers() {
         let now = Now { set: world.set, ..world.now_ms.into() };
         cluster_planner::data::plan(&world.state, now, &mut || 7).remove(0)
     };
-    let set_of = |change| Command::ChangeData { change, at_ms: 0 }.set();
+    let set_of = |change| Command::ChangeData { change, at_ms: 0 }.min_version();
     let newer = plan(&world);
     let older = newer.for_older_managers().expect("a substitute");
-    assert_eq!((set_of(newer), set_of(older.clone())), (12, 9));
-    equip(&mut world, NodeId(1), |node| node.set_understands(KNOWS_DOCKER));
+    assert_eq!(
+        (set_of(newer), set_of(older.clone())),
+        (ClusterVersion::V0_4, ClusterVersion::V0_3)
+    );
+    equip(&mut world, NodeId(1), |node| node.worker.version = ClusterVersion::V0_3);
     assert_eq!(plan(&world), older);
     world.change(older).expect("begun");
-    assert!(world.part("data").is_closed() && world.state.format() < 10);
+    assert!(world.part("data").is_closed() && oldest_reader(&world.state) < ClusterVersion::V0_4);
 }
 
 #[test]

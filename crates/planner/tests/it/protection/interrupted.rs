@@ -1,8 +1,8 @@
 //! Something else happens in the middle of a restore, a backup or a takeover.
 
 use cluster_model::Availability;
+use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
-use cluster_model::understanding::KNOWS_ROUTES;
 use cluster_model::volume::Per;
 use cluster_model::volume::change::Earlier;
 use cluster_model::volume::copies::Cause;
@@ -227,7 +227,7 @@ fn a_drain_sends_nothing_on_btrfs_to_an_older_worker() {
     let home = world.part("data").home;
     let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != home).collect();
     for node in &others {
-        equip(&mut world, *node, |it| it.set_understands(KNOWS_ROUTES));
+        equip(&mut world, *node, |it| it.worker.version = ClusterVersion::V0_2);
     }
     world.availability(home, Availability::Drain);
     world.protect(2);

@@ -1,6 +1,8 @@
 //! Rollbacks with data after an update that failed.
 
+use cluster_model::ClusterVersion;
 use cluster_model::RolloutState;
+use cluster_model::testing::oldest_reader;
 use cluster_model::volume::change::Earlier;
 use cluster_model::volume::restoring::{Origin, Snapshot};
 use cluster_planner::data::{snapshots_to_go_back, volumes_without_snapshots};
@@ -155,7 +157,10 @@ fn part_that_went_back_is_undone_if_another_volume_of_its_task_fails() {
         let replaced = world.part("data").asides[0].number;
         let undo = world.part("data").restore.clone().expect("the rollback is undone");
         assert!(matches!(undo.origin, Origin::Aside { number, .. } if number == replaced));
-        assert_eq!((undo.node, world.state.format()), (Some(world.part("data").home), 10));
+        assert_eq!(
+            (undo.node, oldest_reader(&world.state)),
+            (Some(world.part("data").home), ClusterVersion::V0_4)
+        );
 
         world.finish("data", None);
         let outcome = world.part("data").restored.clone().expect("ended");

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
+use cluster_model::command::ServiceWrite;
 use cluster_model::endpoint;
 use cluster_model::queue::{Condition, Dependency};
 use cluster_planner::explain;
@@ -65,7 +66,10 @@ fn healthy_dependency_waits_for_its_dump() {
     let after = vec![Dependency { service, condition, is_required: true, since: 0 }];
     let at_ms = world.now_ms;
     world
-        .apply(Command::QueueChange { change, volumes: Vec::new(), after, at_ms })
+        .apply(Command::from(ServiceWrite {
+            after: Some(after),
+            ..ServiceWrite::new(change, at_ms)
+        }))
         .expect("queued");
     world.protect(1);
     assert!(world.state.service(id).is_none());

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::spec::Disconnect;
+use cluster_model::testing::round_trip;
 use cluster_model::{Command, Desired, Observed, ServiceId, State, Task, TaskId};
 
 use super::World;
@@ -16,8 +17,7 @@ impl World {
             let _ = cluster_model::apply(&mut replayed, index, command);
         }
         assert_eq!(replayed, self.state, "the same log gives another state");
-        let bytes = postcard::to_allocvec(&self.state).expect("encodes");
-        let read: State = postcard::from_bytes(&bytes).expect("decodes");
+        let read = round_trip(&self.state);
         assert_eq!(read, self.state, "indexes drifted from the tables");
     }
 

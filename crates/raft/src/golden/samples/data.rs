@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::command::Command;
-use cluster_model::understanding::KNOWS_COPIES;
 use cluster_model::volume::backups::{Backup, Method, Run, Work};
 use cluster_model::volume::change::{DataChange, Earlier, PartAt, PartChange};
 use cluster_model::volume::copies::{Cause, CopyState};
@@ -70,7 +70,7 @@ fn copied(last: bool) -> Command {
 /// In an order in which each is accepted.
 fn story() -> Vec<(&'static str, Command)> {
     let mut description = NodeDescription { healthy: true, ..NodeDescription::default() };
-    description.set_understands(KNOWS_COPIES);
+    description.worker.version = ClusterVersion::V0_3;
     let register = |id, name: &str| Command::RegisterNode { id, name: name.into(), at_ms: AT_MS };
     let ready =
         |id| Command::NodeReady { id, description: Box::new(description.clone()), at_ms: AT_MS };

@@ -10,7 +10,8 @@ use super::AT_MS;
 
 pub fn commands() -> Vec<(&'static str, Command)> {
     let mut create = super::create_with_options();
-    if let Command::CreateService { spec, .. } = &mut create {
+    if let Command::WriteService(write) = &mut create {
+        let spec = write.change.spec_mut();
         let socket = DockerSocket { target: "/var/run/docker.sock".into(), read_only: true };
         Arc::make_mut(spec).task.container.options.docker_socket = Some(socket);
     }

@@ -204,14 +204,15 @@ fn story() -> Vec<(&'static str, Command)> {
     all.extend([
         ("begin-events", change(MonitoringChange::BeginEvents)),
         ("record-events", Command::RecordEvents { events: events(), at_ms: AT_MS }),
-        ("by", Command::By { user: "anna".into(), at_ms: AT_MS, command }),
+        ("by", *command),
     ]);
     all
 }
 
 fn create_unkept() -> Command {
     let mut command = super::create_with_options();
-    if let Command::CreateService { spec, .. } = &mut command {
+    if let Command::WriteService(write) = &mut command {
+        let spec = write.change.spec_mut();
         Arc::make_mut(spec).task.container.options.log.keep_off = true;
     }
     command

@@ -2,7 +2,7 @@
 
 use cluster_model::command::{Change, NewTask, StatusReport};
 use cluster_model::service::{JobOutcome, Rollout, RolloutKind, RolloutState};
-use cluster_model::task::{Desired, Moved, Observed, Reason};
+use cluster_model::task::{Desired, Moved, Observed, PendingReason, Reason};
 use cluster_model::{NodeId, ServiceId};
 
 use super::{AT_MS, NODE, SERVICE, TASK};
@@ -70,7 +70,11 @@ pub(super) fn changes() -> Vec<Change> {
         create_tasks(tasks.collect()),
         Change::Assign { task: TASK, node: NODE },
         Change::SetDesired { task: TASK, desired: Desired::Shutdown, reason: Reason::ScaleDown },
-        Change::Explain { task: TASK, message: "no node has room".into() },
+        Change::Explain {
+            task: TASK,
+            reason: PendingReason::Resources,
+            message: "no node has room".into(),
+        },
         Change::Delete { task: TASK },
         Change::NodeDown { node: NODE, version: 9, message: "no heartbeat for 3 s".into() },
         Change::Lose { task: TASK },
@@ -134,6 +138,7 @@ pub(super) fn report(state: Observed, exit_code: Option<i32>) -> StatusReport {
         oom: exit_code == Some(137),
         ready: state == Observed::Running,
         readiness: 7,
+        conditions: cluster_model::task::StatusReason::Pulling.into(),
     }
 }
 

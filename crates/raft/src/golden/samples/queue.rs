@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster_model::command::ServiceWrite;
 use cluster_model::command::{Change, Command, ServiceChange};
 use cluster_model::constraint::{Constraint, Key, Rule};
 use cluster_model::queue::{Condition, Dependency};
@@ -26,12 +27,13 @@ fn queue(id: u64, name: &str) -> Command {
         is_required: condition != Condition::Written,
         since: 0,
     };
-    Command::QueueChange {
-        change: ServiceChange::Create { id: ServiceId(id), spec: beside_managers(name) },
-        volumes: Vec::new(),
-        after: all.map(on_first).into(),
-        at_ms: AT_MS,
-    }
+    Command::from(ServiceWrite {
+        after: Some(all.map(on_first).into()),
+        ..ServiceWrite::new(
+            ServiceChange::Create { id: ServiceId(id), spec: beside_managers(name) },
+            AT_MS,
+        )
+    })
 }
 
 /// In an order in which each is accepted.
@@ -43,7 +45,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     let give_up = Change::GiveUpQueued { service, version: FIRST_INDEX + 2, why };
     let changes = vec![("withdrawn".into(), FIRST_INDEX + 3)];
     vec![
-        ("create-service-role", Command::CreateService { id, spec, at_ms: AT_MS }),
+        ("create-service-role", Command::create_service(id, spec, AT_MS)),
         ("queue-change", queue(601, "made")),
         ("queue-change-2", queue(602, "given-up")),
         ("queue-change-3", queue(603, "withdrawn")),

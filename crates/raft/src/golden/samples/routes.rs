@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cluster_model::cluster::Secret;
+use cluster_model::command::ServiceWrite;
 use cluster_model::command::{Command, ServiceChange};
 use cluster_model::ingress::{
     AcmeBinding, IngressChange, PORTS, Protocol, Route, Routing, Scaling, SettingsChange, Tls,
@@ -38,7 +39,13 @@ fn full_route() -> Route {
 fn write(id: ServiceId, name: &str, after: Vec<Dependency>, routing: Routing) -> Command {
     let service = ServiceChange::Create { id, spec: Arc::new(testing::service(name, 2)) };
     let (volumes, contents) = (Vec::new(), Vec::new());
-    Command::WriteRoutedService { volumes, contents, service, after, routing, at_ms: AT_MS }
+    Command::from(ServiceWrite {
+        volumes,
+        contents,
+        routing: Some(routing),
+        after: Some(after).filter(|after: &Vec<_>| !after.is_empty()),
+        ..ServiceWrite::new(service, AT_MS)
+    })
 }
 
 fn settings() -> SettingsChange {

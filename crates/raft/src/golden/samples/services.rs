@@ -55,6 +55,7 @@ pub(super) fn full() -> ServiceSpec {
         labels: map(&[("team", "one")]),
         mode: Mode::Replicated { replicas: 2 },
         task: TaskSpec {
+            min_version: None,
             container,
             limits: Resources { cpu_nanos: 500_000_000, memory_bytes: 64 << 20 },
             reservations: Resources { cpu_nanos: 250_000_000, memory_bytes: 32 << 20 },
@@ -125,7 +126,7 @@ pub(super) fn create_job() -> Command {
             keep_failed: 1,
         }),
     };
-    Command::CreateService { id: ServiceId(101), spec: Arc::new(spec), at_ms: AT_MS }
+    Command::create_service(ServiceId(101), Arc::new(spec), AT_MS)
 }
 
 pub(super) fn create_bare() -> Command {
@@ -152,13 +153,13 @@ pub(super) fn create_bare() -> Command {
         labels: BTreeMap::new(),
         options: ContainerOptions::default(),
     };
-    Command::CreateService { id: SERVICE, spec: Arc::new(spec), at_ms: AT_MS }
+    Command::create_service(SERVICE, Arc::new(spec), AT_MS)
 }
 
 /// Every option set to something.
 pub(super) fn create_with_options() -> Command {
-    let Command::CreateService { spec, .. } = create_bare() else { unreachable!() };
-    let mut spec = (*spec).clone();
+    let Command::WriteService(write) = create_bare() else { unreachable!() };
+    let mut spec = (**write.change.spec()).clone();
     spec.name = "options".into();
     spec.ports.clear();
     spec.task.host_ports.clear();
@@ -200,7 +201,7 @@ pub(super) fn create_with_options() -> Command {
         keep_unhealthy: false,
         docker_socket: None,
     };
-    Command::CreateService { id: ServiceId(103), spec: Arc::new(spec), at_ms: AT_MS }
+    Command::create_service(ServiceId(103), Arc::new(spec), AT_MS)
 }
 
 pub(super) fn create_with_file() -> Command {
@@ -219,7 +220,7 @@ pub(super) fn create_with_file() -> Command {
         mode: 0o400,
         writable: false,
     }];
-    Command::CreateService { id: ServiceId(105), spec: Arc::new(spec), at_ms: AT_MS }
+    Command::create_service(ServiceId(105), Arc::new(spec), AT_MS)
 }
 
 pub(super) fn create_in_network() -> Command {
@@ -227,5 +228,5 @@ pub(super) fn create_in_network() -> Command {
     spec.task.container.image = "web:1".into();
     let attachment = Attachment { network: DEFAULT.into(), aliases: vec!["www".into()] };
     spec.task.container.options.networks = vec![attachment];
-    Command::CreateService { id: ServiceId(104), spec: Arc::new(spec), at_ms: AT_MS }
+    Command::create_service(ServiceId(104), Arc::new(spec), AT_MS)
 }

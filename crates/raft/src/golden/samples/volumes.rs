@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use cluster_model::ClusterVersion;
+use cluster_model::command::ServiceWrite;
 use cluster_model::command::{Change, Command, NewContent, NewVolume, ServiceChange};
 use cluster_model::secrets::{Content, FileKind};
 use cluster_model::spec::{
     ContainerOptions, ContainerSpec, Mount, MountKind, ServiceSpec, TaskSpec, VolumeMount,
 };
 use cluster_model::task::{Desired, Moved, Observed, Reason};
-use cluster_model::understanding::KNOWS_VOLUMES;
 use cluster_model::volume::moving::{Copied, Source};
 use cluster_model::volume::{PartCopy, PartName, Per, VolumeSpec};
 use cluster_model::{NodeId, ServiceId, State, StatusReport, TaskId};
@@ -45,7 +46,7 @@ fn create(id: ServiceId) -> Command {
     let spec = VolumeSpec { labels: map(&[("team", "one")]), ..VolumeSpec::default() };
     let volumes = vec![NewVolume { name: "data".into(), spec }];
     let service = ServiceChange::Create { id, spec: service() };
-    Command::WriteService { volumes, contents: Vec::new(), service, at_ms: AT_MS }
+    Command::from(ServiceWrite { volumes, ..ServiceWrite::new(service, AT_MS) })
 }
 
 fn move_part() -> Command {
@@ -94,30 +95,26 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ("create-service-volumes", create(SERVICE)),
         (
             "update-service-volumes",
-            Command::WriteService {
-                volumes: Vec::new(),
+            Command::from(ServiceWrite {
                 contents: vec![NewContent {
                     kind: FileKind::Config,
                     name: "app.conf".into(),
                     content: Content::new(b"debug=2".to_vec()),
                 }],
-                service: update,
-                at_ms: AT_MS,
-            },
+                ..ServiceWrite::new(update, AT_MS)
+            }),
         ),
         (
             "replace-service",
-            Command::WriteService {
-                volumes: Vec::new(),
-                contents: Vec::new(),
-                service: ServiceChange::Replace {
+            Command::from(ServiceWrite::new(
+                ServiceChange::Replace {
                     old: SERVICE,
                     version: 2,
                     id: ServiceId(111),
                     spec: service(),
                 },
-                at_ms: AT_MS,
-            },
+                AT_MS,
+            )),
         ),
         ("update-volume", Command::UpdateVolume { name: "shared".into(), spec: mounted }),
         ("remove-volume", Command::RemoveVolume { name: "shared".into(), at_ms: AT_MS }),
@@ -141,7 +138,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
 pub fn state() -> State {
     let mut state = networked_state();
     let mut description = state.node(NODE).unwrap().description.clone();
-    description.set_understands(KNOWS_VOLUMES);
+    description.worker.version = ClusterVersion::V0_2;
     let description = Box::new(description);
     let (service, task) = (ServiceId(110), TaskId(6000));
     let tasks = vec![new_task(1, Reason::ScaleUp)];

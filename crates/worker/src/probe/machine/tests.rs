@@ -97,7 +97,7 @@ fn a_startup_probe_holds_the_others_back() {
     run(&mut machine, &mut now, 4000, |_, _| false);
     assert_eq!(machine.standing(), Standing::Starting);
     machine.took(Kind::Startup, 4100, Ok(()));
-    assert!(matches!(machine.standing(), Standing::NotReady(_)), "readiness has not spoken");
+    assert!(matches!(machine.standing(), Standing::ReadinessUnknown), "readiness has not spoken");
     assert_eq!(machine.due(4100).len(), 2);
     machine.took(Kind::Readiness, 4200, Ok(()));
     assert_eq!(machine.standing(), Standing::Ready);

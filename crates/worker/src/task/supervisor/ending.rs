@@ -13,6 +13,7 @@ use crate::secrets;
 use crate::task::ending::{Ending, fits_power_off};
 use crate::task::machine::{Container, Goal, Stopping};
 use crate::task::record::Record;
+use crate::task::status::StatusMessage;
 
 /// Longest wait for other workers' balancers before the stop signal.
 const WITHDRAWAL_MAX: Duration = Duration::from_secs(3);
@@ -169,8 +170,9 @@ impl Supervisor {
         self.shared.shared_networks.withdraw(self.task);
         let full = ending.is_failure() && disk::is_full(self.node.data.root());
         let ending = if full { ending.on_full_disk() } else { ending };
-        let mut report = ending.report(self.task, at_ms);
-        report.message = self.final_message(report.state).map(Into::into);
+        let message = self.final_message(ending.state);
+        let mut report = StatusMessage::attach(message, ending.report(self.task, at_ms));
+        report.conditions.failure = self.record.failure.filter(|_| report.error.is_some());
         tracing::info!(
             state = %report.state, error = report.error.as_deref(), exit_code = report.exit_code,
             "task ended"

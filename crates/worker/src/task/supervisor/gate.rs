@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use cluster_model::Observed;
 use cluster_model::rollout_gate::RolloutGate;
-use cluster_model::task::UNHEALTHY;
-use cluster_model::task::condition::{FAILED_GATE, NOT_READY, WAS_READY};
+use cluster_model::task::FailureReason;
 use cluster_network::Unheard;
 use tokio::time::Instant;
 
 use super::Supervisor;
 use crate::task::gate_timer::GateTimer;
+use crate::task::ports::describe_closed;
+use crate::task::status::StatusMessage;
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
@@ -66,27 +67,34 @@ impl Supervisor {
             self.gate = Some(pending);
             return;
         };
-        let unhealthy = result.as_ref().err().map(|why| format!("{UNHEALTHY}: {why}"));
+        let unhealthy = result.as_ref().err().map(|why| StatusMessage::unhealthy(why));
         let required = unhealthy.clone().filter(|_| pending.gate.requires_health);
         let closed = match self.closed_port(&pending.gate).await {
-            Ok(closed) => closed.map(|port| port.to_string()),
-            Err(error) => Some(format!("failed to list the container's sockets: {error}")),
+            Ok(closed) => describe_closed(closed.as_slice(), &[], 0),
+            Err(error) => Some(StatusMessage::plain(format!(
+                "failed to list the container's sockets: {error}"
+            ))),
         };
-        let causes: Vec<String> = required.into_iter().chain(closed).collect();
-        if causes.is_empty() {
+        let fails_check = required.is_some().then_some(FailureReason::Unhealthy);
+        let Some(cause) = required.into_iter().chain(closed).reduce(StatusMessage::and) else {
             return self.become_ready(unhealthy).await;
-        }
-        let cause = causes.join("; ");
+        };
+        let closed_ports = cause.conditions.closed_ports;
         if pending.timer.has_expired(&pending.gate, age) {
             let error = format!(
-                "{cause}; stopped after {} s (a health check's start period allows more time)",
+                "{}; stopped after {} s (a health check's start period allows more time)",
+                cause.text,
                 age.as_secs()
             );
             self.gate = Some(pending);
-            return self.doom(error).await;
+            return self
+                .doom(error, fails_check.or(closed_ports.map(|_| FailureReason::NotListening)))
+                .await;
         }
         self.gate = Some(pending);
-        let message = Some(format!("{NOT_READY}: {cause}"));
+        let mut message = StatusMessage::not_ready(&cause.text);
+        message.conditions.closed_ports = closed_ports;
+        let message = Some(message);
         if age >= REPORT_DELAY && message != self.readiness_message {
             self.report_ready(false, message);
         }
@@ -128,22 +136,20 @@ impl Supervisor {
     }
 
     /// The message of the task's last report.
-    pub(super) fn final_message(&self, state: Observed) -> Option<String> {
+    pub(super) fn final_message(&self, state: Observed) -> Option<StatusMessage> {
         let is_monitored = self.unpassed_gate().is_some()
             || self.monitored_until.is_some_and(|until| Instant::now() < until);
         match state {
             // The managers derive the gate of the task's successor from it.
             Observed::Shutdown => self.running_message(),
-            Observed::Failed if is_monitored => Some(FAILED_GATE.to_owned()),
+            Observed::Failed if is_monitored => Some(StatusMessage::failed_gate()),
             // A fix is often deployed while the task restarts, and its gate then needs this evidence.
             Observed::Failed if self.has_passed_checks() => Some(
-                [WAS_READY.to_owned()]
+                self.remark()
                     .into_iter()
-                    .chain(self.remark())
-                    .collect::<Vec<_>>()
-                    .join("; "),
+                    .fold(StatusMessage::failed_while_ready(), StatusMessage::and),
             ),
-            Observed::Complete if self.gate.is_some() => Some(FAILED_GATE.to_owned()),
+            Observed::Complete if self.gate.is_some() => Some(StatusMessage::failed_gate()),
             _ => None,
         }
     }

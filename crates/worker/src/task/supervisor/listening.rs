@@ -5,11 +5,11 @@ use std::io;
 use std::time::Duration;
 
 use cluster_network::Unheard;
-use cluster_wire::dispatch::NOTHING_LISTENS;
 use tokio::time::Instant;
 
 use super::Supervisor;
 use crate::task::ports;
+use crate::task::status::StatusMessage;
 
 /// Most programs listen within the first of these checks, and that short wait is not reported.
 const FIRST_LOOKS: [Duration; 4] = [
@@ -38,9 +38,7 @@ impl Supervisor {
                 return self.become_ready(None).await;
             }
         }
-        let ports: Vec<String> = self.awaited_ports().iter().map(u16::to_string).collect();
-        let message = format!("{NOTHING_LISTENS}{} yet", ports.join(" or "));
-        self.report_ready(false, Some(message));
+        self.report_ready(false, Some(StatusMessage::not_listening(&self.awaited_ports())));
         let now = Instant::now();
         self.awaited = Some(Awaited { at: now + LOOK_PERIOD, until: now + PATIENCE });
     }

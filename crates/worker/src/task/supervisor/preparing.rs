@@ -9,6 +9,7 @@ use cluster_daemon::{chain, date_ms};
 use cluster_image::{Image, Phase, Progress, Reference};
 use cluster_model::Observed;
 use cluster_model::spec::PortSpec;
+use cluster_model::task::StatusReason;
 use cluster_network::mesh::{HostPort, HostPortError};
 use cluster_volume::backup::isolation;
 use tokio::sync::watch;
@@ -25,6 +26,7 @@ use crate::task::container;
 use crate::task::ending::Ending;
 use crate::task::machine::{Container, Goal};
 use crate::task::shared_networks::{self, Owner};
+use crate::task::status::StatusMessage;
 use crate::volumes;
 
 /// How often the progress of a pull is reported.
@@ -52,15 +54,20 @@ impl Supervisor {
                 Some(Err(error)) => {
                     let container = &assignment.spec.container;
                     let here = images::loaded_here(&*self.node.parts.images, container);
+                    let failure = images::pull_failure(container, here.as_ref());
                     let why = images::why_not_fetched(container, here, &error);
                     let Some(pause) = attempts.next_after(&error) else {
+                        self.record.failure = Some(failure);
                         return self.reject_for(why).await;
                     };
                     let why = Some(why);
                     // All attempts are one delay, whose reason is reported once.
                     if why != delay {
                         tracing::info!(image, error = why, "image not fetched; trying again");
-                        self.report_with(Observed::Preparing, Urgency::Now, why.clone());
+                        let message = why
+                            .as_ref()
+                            .map(|why| StatusMessage::new(StatusReason::PullFailed, why));
+                        self.report_with(Observed::Preparing, Urgency::Now, message);
                         delay = why;
                     }
                     if tokio::time::timeout(pause, unwanted(&mut self.wanted)).await.is_ok() {
@@ -93,8 +100,8 @@ impl Supervisor {
                 _ = tick.tick() => {
                     let progress = *progress.borrow();
                     if !delayed || progress.phase != Phase::Resolving {
-                        let text = describe(image, &progress);
-                        self.report_with(Observed::Preparing, Urgency::Now, Some(text));
+                        let message = StatusMessage::new(StatusReason::Pulling, describe(image, &progress));
+                        self.report_with(Observed::Preparing, Urgency::Now, Some(message));
                     }
                 }
             }

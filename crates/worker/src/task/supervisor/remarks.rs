@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use cluster_model::Observed;
 use cluster_model::spec::Protocol;
-use cluster_model::task::condition::OOM_KILLED;
 use cluster_runtime::Stats;
 use tokio::time::Instant;
 
 use super::Supervisor;
 use crate::task::container::UNKNOWN_SIGNAL_LABEL;
 use crate::task::ports::describe_closed;
+use crate::task::status::StatusMessage;
 
 /// Most programs listen by then.
 const FIRST_LOOK: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const ZOMBIES_MIN: u64 = 20;
 pub(super) struct Remarks {
     pub at: Instant,
     started: Instant,
-    said: String,
+    message: Option<StatusMessage>,
     /// The ports at the start or at the last check.
     ports: Vec<u16>,
 }
@@ -37,7 +37,7 @@ impl Supervisor {
     /// The container runs.
     pub(super) fn expect_remarks(&mut self) {
         let (at, ports) = (Instant::now() + FIRST_LOOK, self.published());
-        self.remarks = Some(Remarks { at, started: Instant::now(), said: String::new(), ports });
+        self.remarks = Some(Remarks { at, started: Instant::now(), message: None, ports });
     }
 
     /// Routes change while a task runs, and whoever has changed one is waiting to hear of its port.
@@ -51,9 +51,8 @@ impl Supervisor {
     }
 
     /// The last remark, if there was one.
-    pub(super) fn remark(&self) -> Option<String> {
-        let said = self.remarks.as_ref().map(|remarks| remarks.said.clone());
-        said.filter(|said| !said.is_empty())
+    pub(super) fn remark(&self) -> Option<StatusMessage> {
+        self.remarks.as_ref()?.message.clone()
     }
 
     /// Ports of the container that others are sent to.
@@ -90,7 +89,9 @@ impl Supervisor {
         let targets = self.assignment.as_ref().map_or(&[][..], |it| &it.target_ports);
         let closed = match self.closed_ports(&remarks.ports).await {
             Ok(closed) => describe_closed(&closed, targets, self.default_port()),
-            Err(error) => Some(format!("failed to list the container's sockets: {error}")),
+            Err(error) => Some(StatusMessage::plain(format!(
+                "failed to list the container's sockets: {error}"
+            ))),
         };
         let has_closed_port = closed.is_some();
         let stats = self.stats().await;
@@ -100,13 +101,16 @@ impl Supervisor {
             )
         });
         let told = [
-            signal,
+            signal.map(StatusMessage::plain),
             closed,
-            stats.as_ref().and_then(|stats| memory(stats.oom_kills)),
-            stats.as_ref().and_then(|stats| zombies(stats.zombies)),
+            stats
+                .as_ref()
+                .filter(|stats| stats.oom_kills > 0)
+                .map(|stats| StatusMessage::oom_kills(stats.oom_kills)),
+            stats.as_ref().and_then(|stats| zombies(stats.zombies)).map(StatusMessage::plain),
         ];
-        remarks.said = told.into_iter().flatten().collect::<Vec<_>>().join("; ");
-        let often = !remarks.said.is_empty() || self.has_memory_limit();
+        remarks.message = told.into_iter().flatten().reduce(StatusMessage::and);
+        let often = remarks.message.is_some() || self.has_memory_limit();
         let interval = match (has_closed_port, often) {
             (true, _) => {
                 (remarks.started.elapsed() / 10).clamp(CLOSED_PORT_INTERVAL_MIN, LOOK_AGAIN)
@@ -124,15 +128,6 @@ impl Supervisor {
         // One that ended meanwhile says more itself.
         stats.ok()?.into_iter().next()
     }
-}
-
-fn memory(killed: u64) -> Option<String> {
-    let processes = match killed {
-        0 => return None,
-        1 => "one of its processes".to_owned(),
-        _ => format!("{killed} of its processes"),
-    };
-    Some(format!("{OOM_KILLED}{processes}; a higher --limit-memory helps"))
 }
 
 fn zombies(count: u64) -> Option<String> {

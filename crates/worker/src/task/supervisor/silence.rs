@@ -41,7 +41,7 @@ impl Supervisor {
     pub(super) async fn heed_silence(&mut self) {
         if let Some(why) = self.silence() {
             self.record.cut_off = true;
-            self.doom(why).await;
+            self.doom(why, None).await;
         }
     }
 

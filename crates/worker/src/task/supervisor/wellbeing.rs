@@ -1,14 +1,16 @@
 //! While it runs: probes, and what they make of the task.
 
 use cluster_daemon::date_ms;
-use cluster_model::task::UNHEALTHY;
-use cluster_model::task::condition::{NOT_HEALTHY_YET, NOT_READY};
+use cluster_model::task::{FailureReason, StatusReason};
 use cluster_model::{Observed, StatusReport};
 
 use super::Supervisor;
 use crate::probe::{Machine, Patient, Plan, Probing, Standing};
 use crate::report::Urgency;
 use crate::task::machine::{Container, Stopping};
+use crate::task::status::StatusMessage;
+
+const READINESS_UNKNOWN: &str = "its readiness is not known yet";
 
 impl Supervisor {
     pub(super) async fn watch_start(&mut self) {
@@ -20,7 +22,7 @@ impl Supervisor {
         }
         if self.keeps_unhealthy() {
             // Others find it from now on, and may be what it needs to become healthy.
-            self.report_ready(false, Some(NOT_HEALTHY_YET.to_owned()));
+            self.report_ready(false, Some(StatusMessage::not_healthy_yet(None)));
         }
         self.begin_probing(Machine::new(plan, 0), 0);
     }
@@ -50,7 +52,7 @@ impl Supervisor {
             }
             None => {
                 match self.keeps_unhealthy() {
-                    true => self.report_ready(false, Some(NOT_HEALTHY_YET.to_owned())),
+                    true => self.report_ready(false, Some(StatusMessage::not_healthy_yet(None))),
                     false => self.report(Observed::Starting, Urgency::Passing),
                 }
                 Machine::new(plan, age_ms)
@@ -89,7 +91,13 @@ impl Supervisor {
                 Standing::Ready => Some(Ok(())),
                 Standing::GivenUp(why) => Some(Err(why.clone())),
                 Standing::NotReady(why) if keeps_unhealthy => Some(Err(why.clone())),
-                Standing::Starting | Standing::NotReady(_) | Standing::Unhealthy(_) => None,
+                Standing::ReadinessUnknown if keeps_unhealthy => {
+                    Some(Err(READINESS_UNKNOWN.to_owned()))
+                }
+                Standing::Starting
+                | Standing::ReadinessUnknown
+                | Standing::NotReady(_)
+                | Standing::Unhealthy(_) => None,
             };
             if gate.probe_result.is_some() {
                 return self.check_gate().await;
@@ -98,7 +106,7 @@ impl Supervisor {
         match standing {
             Standing::Starting if keeps_unhealthy => {
                 if let Some(why) = why {
-                    self.report_ready(false, Some(format!("{NOT_HEALTHY_YET}: {why}")));
+                    self.report_ready(false, Some(StatusMessage::not_healthy_yet(Some(&why))));
                 }
             }
             Standing::Starting => {
@@ -106,41 +114,50 @@ impl Supervisor {
                     self.report_with(
                         Observed::Starting,
                         Urgency::Now,
-                        Some(format!("starting: {why}")),
+                        Some(StatusMessage::plain(format!("starting: {why}"))),
                     );
                 }
             }
             Standing::Ready => self.become_ready(None).await,
-            Standing::NotReady(why) => {
-                tracing::info!(reason = why, "not ready: no new connections");
-                self.report_ready(false, Some(format!("{NOT_READY}: {why}")));
-                self.write_record().await;
+            Standing::ReadinessUnknown => {
+                self.become_unready(StatusReason::ReadinessUnknown, READINESS_UNKNOWN).await
             }
-            Standing::GivenUp(why) => self.become_ready(Some(format!("{UNHEALTHY}: {why}"))).await,
+            Standing::NotReady(why) => self.become_unready(StatusReason::NotReady, &why).await,
+            Standing::GivenUp(why) => self.become_ready(Some(StatusMessage::unhealthy(&why))).await,
             Standing::Unhealthy(why) => {
-                let why = format!("{UNHEALTHY}: {why}");
+                let message = StatusMessage::unhealthy(&why);
                 // Out of the balancers before it stops answering.
                 if self.reported == Observed::Running {
-                    self.report_ready(false, Some(why.clone()));
+                    self.report_ready(false, Some(message.clone()));
                 }
-                self.doom(why).await;
+                self.doom(message.text, Some(FailureReason::Unhealthy)).await;
             }
         }
     }
 
+    async fn become_unready(&mut self, reason: StatusReason, cause: &str) {
+        tracing::info!(reason = cause, "not ready: no new connections");
+        self.report_ready(
+            false,
+            Some(StatusMessage::new(reason, StatusMessage::not_ready(cause).text)),
+        );
+        self.write_record().await;
+    }
+
     /// It is to end here whatever the managers want; written down first, so that a restarted worker
     /// gives the same reason.
-    pub(super) async fn doom(&mut self, why: String) {
+    pub(super) async fn doom(&mut self, why: String, failure: Option<FailureReason>) {
         tracing::warn!(reason = why, "the task is ended");
         self.facts.doomed = true;
         self.record.doom = Some(why);
+        self.record.failure = failure;
         self.probing = None;
         self.write_record().await;
         self.node.parts.balancers.close_host(self.id.as_str()).await;
     }
 
     /// Lets connections come. The message is for a task that is unhealthy nevertheless.
-    pub(super) async fn become_ready(&mut self, message: Option<String>) {
+    pub(super) async fn become_ready(&mut self, message: Option<StatusMessage>) {
         // A port that was closed during the start is probably open now, and a probe may pass while a published port is closed.
         if self.remark().is_some() || (self.probing.is_some() && !self.published().is_empty()) {
             self.update_remark().await;
@@ -152,32 +169,26 @@ impl Supervisor {
         }
     }
 
-    pub(super) fn report_ready(&mut self, ready: bool, message: Option<String>) {
+    pub(super) fn report_ready(&mut self, ready: bool, message: Option<StatusMessage>) {
         self.record.ready = Some(ready);
         self.readiness_message = message;
         self.report_running(ready);
     }
 
-    /// The readiness message and the remark. The former comes first, because conditions are recognized by their prefix.
-    pub(super) fn running_message(&self) -> Option<String> {
-        match (self.readiness_message.clone(), self.remark()) {
-            (Some(message), Some(remark)) if !message.ends_with(&remark) => {
-                Some(format!("{message}; {remark}"))
-            }
-            (message, remark) => message.or(remark),
-        }
+    /// Returns the readiness message followed by the warnings.
+    pub(super) fn running_message(&self) -> Option<StatusMessage> {
+        self.readiness_message.clone().into_iter().chain(self.remark()).reduce(StatusMessage::and)
     }
 
     pub(super) fn report_running(&mut self, ready: bool) {
         let readiness = self.next_change();
         self.reported = Observed::Running;
         let report = StatusReport {
-            message: self.running_message().map(Into::into),
             ready,
             readiness,
             ..StatusReport::new(self.task, Observed::Running, date_ms())
         };
-        self.shared.outbox.put(report, Urgency::Now);
+        self.shared.outbox.put(StatusMessage::attach(self.running_message(), report), Urgency::Now);
     }
 
     /// Grows with every report of this node about the task, over restarts too.

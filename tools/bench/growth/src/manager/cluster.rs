@@ -13,8 +13,8 @@ use cluster_identity::{Context, KeyAndCsr};
 use cluster_manager::cli::Cli;
 use cluster_manager::lifecycle::Manager;
 use cluster_manager::lifecycle::host::Host;
+use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
-use cluster_model::understanding::UNDERSTANDS;
 use cluster_model::volume::backups::{Backup, Method, Work};
 use cluster_model::volume::change::{DataChange, PartAt, PartChange};
 use cluster_model::{Command, NodeDescription, NodeId, Observed, StatusReport};
@@ -108,8 +108,8 @@ impl Cluster {
             let (id, at_ms) = (NodeId(number + 1), context.clock.now_ms());
             context.propose(Command::RegisterNode { id, name: name(number), at_ms }).await?;
             let mut description = Box::new(NodeDescription { healthy: true, ..Default::default() });
-            description.set_understands(UNDERSTANDS);
-            description.set_mtu(1500);
+            description.worker.version = ClusterVersion::CURRENT;
+            description.worker.mtu = Some(1500);
             context.propose(Command::NodeReady { id, description, at_ms }).await?;
             let network = pb::CreateNetworkRequest {
                 name: name(number),

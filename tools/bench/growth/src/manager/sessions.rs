@@ -1,5 +1,6 @@
 //! Sessions of imitated workers, which send heartbeats and volume reports, and answer requests without doing any work.
 
+use cluster_model::ClusterVersion;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -7,7 +8,6 @@ use cluster_identity::{
     Ca, ChannelOptions, DEFAULT_VALIDITY, Role, SecretPem, Subject, TlsClient, TlsIdentity,
     connect_lazy, now_unix,
 };
-use cluster_model::understanding::UNDERSTANDS;
 use cluster_pb::control::v1::Backup;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
@@ -54,7 +54,7 @@ async fn run(channel: Channel, backups: usize) -> Result<()> {
     };
     let hello = pb::Hello {
         description: Some(description),
-        understands: UNDERSTANDS,
+        understands: ClusterVersion::CURRENT.into(),
         knows_image_requests: true,
         mtu: 1500,
         ..Default::default()

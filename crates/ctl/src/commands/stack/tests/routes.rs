@@ -1,12 +1,12 @@
 //! Deploys of files with routes.
 
+use cluster_model::ClusterVersion;
 use cluster_pb::control::v1::{
     GetServiceRequest, ListServicesRequest, ListServicesResponse, UpdateIngressSettingsRequest,
     UpdateIngressSettingsResponse,
 };
 use cluster_values::route::written;
 use cluster_wire::Code;
-use cluster_wire::releases::QUEUES_CHANGES;
 
 use super::*;
 
@@ -106,7 +106,7 @@ fn while_a_manager_is_older_labels_stay_labels() {
     for (script, has_routes) in [
         (Script::default(), true),
         (older(), false),
-        (Script { understands: Some(QUEUES_CHANGES), ..Script::default() }, false),
+        (Script { understands: Some(ClusterVersion::V0_2), ..Script::default() }, false),
     ] {
         let (ran, manager) = run(script, LABELLED, &["deploy", "--detach"]);
         let created = manager.sent::<CreateServiceRequest>();

@@ -1,12 +1,12 @@
 //! Second copies, snapshots and schedules: asking for them, and seeing how they do.
 
+use cluster_model::ClusterVersion;
 use cluster_pb::control::v1::{
     CreateVolumeRequest, DataSettings, FinishVolumeRequest, GetDataSettingsRequest,
     GetDataSettingsResponse, PartBackups, SecondCopy, UpdateDataSettingsRequest,
     UpdateVolumeRequest, VolumePart,
 };
 use cluster_pb::types::v1::VolumeProtection;
-use cluster_wire::releases::KNOWS_ROUTES;
 use cluster_wire::{Code, Failure};
 use serde_json::Value;
 
@@ -204,7 +204,7 @@ fn the_first_target_comes_with_a_word_about_the_key() {
 fn earlier_managers_are_asked_for_nothing_that_they_would_ignore() {
     let earlier = || {
         let unknown = Failure::new(Code::OlderManager, "no such call");
-        Script { understands: Some(KNOWS_ROUTES), ..volumes(part()) }
+        Script { understands: Some(ClusterVersion::V0_2), ..volumes(part()) }
             .refuse::<GetDataSettingsRequest, GetDataSettingsResponse>(unknown)
     };
     for line in [

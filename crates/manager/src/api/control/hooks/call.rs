@@ -99,9 +99,7 @@ async fn deploy(
     let mut revision = service.revision;
     if is_new {
         let (version, spec, at_ms) = (service.version, Arc::new(spec), context.clock.now_ms());
-        context
-            .propose(Command::UpdateService { id, version, spec, at_ms, give_up: Vec::new() })
-            .await?;
+        context.propose(Command::update_service(id, version, spec, at_ms)).await?;
         revision = service.revisions.keys().next_back().map_or(1, |last| last + 1);
         tracing::info!(service_id = %id, revision, "service updated by its hook");
     }

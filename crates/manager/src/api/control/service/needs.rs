@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use cluster_model::command::{NewContent, NewVolume, ServiceChange};
+use cluster_model::command::{NewContent, NewVolume, ServiceChange, ServiceWrite};
 use cluster_model::ingress::Routing;
 use cluster_model::queue::Dependency;
 use cluster_model::spec::Order;
 use cluster_model::volume::protection::Protection;
 use cluster_model::volume::{Per, VolumeSpec};
-use cluster_model::{Command, Reply, ServiceId, ServiceSpec, State};
+use cluster_model::{Reply, ServiceId, ServiceSpec, State};
 use cluster_pb::types::v1 as types;
 use cluster_wire::ingress::routing_from_pb;
 use cluster_wire::spec::volume_spec_from_pb;
@@ -21,7 +21,6 @@ use crate::context::Context;
 /// Volumes by name, as the mounts of a request describe them, and whether they name a number of copies.
 type VolumeSpecs = BTreeMap<String, (VolumeSpec, bool)>;
 
-#[derive(Clone)]
 pub struct Needs {
     volumes: VolumeSpecs,
     pub contents: Vec<NewContent>,
@@ -37,14 +36,6 @@ impl Needs {
         let routing = routing.map(routing_from_pb).transpose()?;
         Ok(Self { volumes: volumes_of(spec)?, contents: Vec::new(), routing })
     }
-}
-
-/// Without routes before and after, the write needs no command that older managers lack.
-fn routing_of(state: &State, change: &ServiceChange, routing: Option<Routing>) -> Option<Routing> {
-    // This manager may be behind the one from which the client read the service.
-    let may_have_routes = matches!(change, ServiceChange::Update { id, version, .. }
-        if state.service(*id).is_none_or(|it| it.routed.is_some() || it.version < *version));
-    routing.filter(|routing| may_have_routes || *routing != Routing::default())
 }
 
 fn volumes_of(spec: Option<&types::ServiceSpec>) -> Result<VolumeSpecs, Failure> {
@@ -66,91 +57,38 @@ fn volumes_of(spec: Option<&types::ServiceSpec>) -> Result<VolumeSpecs, Failure>
 /// Proposes a service together with what it needs.
 pub async fn propose(
     context: &Context,
-    command: Command,
+    write: ServiceWrite,
     needs: Needs,
 ) -> Result<(u64, Reply), Failure> {
-    let is_asked = !needs.volumes.is_empty() || !needs.contents.is_empty();
-    // Dropped before the proposal: a held state keeps replaced objects in memory.
-    let state = context.raft.view().state;
-    refuse_mismatch(&state, &needs.volumes)?;
-    let all = with_needs(&state, &command, needs);
-    if let Some(
-        Command::WriteService { volumes, .. } | Command::WriteRoutedService { volumes, .. },
-    ) = &all
-    {
-        admit_new_volumes(&state, volumes)?;
-    }
-    drop(state);
-    let Some(all) = all else {
-        return context.propose(command).await;
-    };
-    let is_asked = is_asked || matches!(all, Command::WriteRoutedService { .. });
-    match context.propose(all).await {
-        // While a manager runs 0.1.0, a volume is a plain folder on each node.
-        Err(failure) if failure.code == Code::NotUnderstood && !is_asked => {
-            context.propose(command).await
-        }
-        done => done,
-    }
+    let write = context.raft.look(|view| {
+        refuse_mismatch(&view.state, &needs.volumes)?;
+        let write = with_needs(&view.state, write, needs);
+        admit_new_volumes(&view.state, &write.volumes).map(|()| write)
+    })?;
+    context.propose(write.into()).await
 }
 
 /// Queues a service together with the volumes that it needs; returns the version of the queued change.
 pub async fn queue(
     context: &Context,
-    command: &Command,
+    write: ServiceWrite,
     needs: Needs,
     after: Vec<Dependency>,
 ) -> Result<u64, Failure> {
-    let no_service = || Failure::new(Code::Internal, "only changes of services are queued");
-    let (change, at_ms) = change_of(command).ok_or_else(no_service)?;
-    context.raft.look(|view| refuse_mismatch(&view.state, &needs.volumes))?;
-    let id = change.id();
-    let volumes = context.raft.look(|view| new_volumes(&view.state, change.spec(), needs.volumes));
-    context.raft.look(|view| admit_new_volumes(&view.state, &volumes))?;
-    let command = match context.raft.look(|view| routing_of(&view.state, &change, needs.routing)) {
-        Some(routing) => {
-            let (service, contents) = (change, Vec::new());
-            Command::WriteRoutedService { volumes, contents, service, after, routing, at_ms }
-        }
-        None => Command::QueueChange { change, volumes, after, at_ms },
-    };
-    let (index, _) = context.propose(command).await?;
+    let id = write.change.id();
+    let (index, _) = propose(context, ServiceWrite { after: Some(after), ..write }, needs).await?;
     tracing::info!(service_id = %id, index, "change of a service queued");
     Ok(index)
 }
 
-/// What a command does to a service, and when.
-fn change_of(command: &Command) -> Option<(ServiceChange, u64)> {
-    match command {
-        Command::CreateService { id, spec, at_ms } => {
-            Some((ServiceChange::Create { id: *id, spec: spec.clone() }, *at_ms))
-        }
-        Command::UpdateService { id, version, spec, at_ms, give_up } => {
-            let (id, version, spec) = (*id, *version, spec.clone());
-            Some((ServiceChange::Update { id, version, spec, give_up: give_up.clone() }, *at_ms))
-        }
-        Command::WriteService { service, at_ms, .. } => Some((service.clone(), *at_ms)),
-        _ => None,
-    }
-}
-
-/// The command that writes a service together with its needs, if it has any.
-pub fn with_needs(state: &State, command: &Command, needs: Needs) -> Option<Command> {
-    let (service, at_ms) = change_of(command)?;
-    let Needs { volumes: wanted, contents, routing } = needs;
-    let spec = service.spec();
-    let is_asked = !wanted.is_empty() || !contents.is_empty();
-    let is_plain =
-        !is_asked && (!spec.task.uses_volumes() || state.suits_older_workers(&spec.task));
-    let volumes = if is_plain { Vec::new() } else { new_volumes(state, spec, wanted) };
-    match routing_of(state, &service, routing) {
-        Some(routing) => {
-            let after = Vec::new();
-            Some(Command::WriteRoutedService { volumes, contents, service, after, routing, at_ms })
-        }
-        None if is_plain => None,
-        None => Some(Command::WriteService { volumes, contents, service, at_ms }),
-    }
+/// Adds the volumes, contents and routes of a request to its write.
+pub fn with_needs(state: &State, write: ServiceWrite, needs: Needs) -> ServiceWrite {
+    // This manager may be behind the one from which the client read the service.
+    let may_have_routes = matches!(&write.change, ServiceChange::Update { id, version, .. }
+        if state.service(*id).is_none_or(|it| it.routed.is_some() || it.version < *version));
+    let routing = needs.routing.filter(|routing| may_have_routes || *routing != Routing::default());
+    let volumes = new_volumes(state, write.change.spec(), needs.volumes);
+    ServiceWrite { volumes, contents: needs.contents, routing, ..write }
 }
 
 fn new_volumes(state: &State, spec: &ServiceSpec, mut wanted: VolumeSpecs) -> Vec<NewVolume> {

@@ -1,9 +1,7 @@
 //! What `node.role` means in a spec that is being written.
 
-use std::net::SocketAddr;
-
-use cluster_model::constraint::{Constraint, Key, Rule};
-use cluster_model::{Node, ServiceSpec, State};
+use cluster_model::constraint::{Constraint, Key};
+use cluster_model::{ServiceSpec, State};
 
 /// Gives constraints on `node.role` Swarm's meaning: the role of the node's machine.
 ///
@@ -22,28 +20,6 @@ pub fn resolve(state: &State, before: Option<&ServiceSpec>, spec: &mut ServiceSp
             *written = of_machine;
         }
     }
-}
-
-/// For a group in which a manager is older than 0.3.0: replaces roles by the managers' present addresses. Returns whether
-/// there was one.
-pub fn replace_by_addresses(state: &State, spec: &mut ServiceSpec) -> bool {
-    let managers = state.cluster().into_iter().flat_map(|cluster| cluster.managers.values());
-    let addresses = managers.filter_map(|manager| manager.address.parse::<SocketAddr>().ok());
-    let addresses: Vec<String> = addresses.map(|address| address.ip().to_string()).collect();
-    let mut is_replaced = false;
-    let constraints = spec.task.placement.constraints.iter_mut();
-    for constraint in constraints.filter(|constraint| constraint.key == Key::MachineRole) {
-        let Some(node) = state.nodes().next() else { break };
-        let admits =
-            |is_beside_manager| constraint.holds(&Node { is_beside_manager, ..node.clone() });
-        *constraint = match (admits(true), admits(false)) {
-            (true, false) => Constraint { key: Key::NodeIp, rule: Rule::In(addresses.clone()) },
-            (false, true) => Constraint { key: Key::NodeIp, rule: Rule::NotIn(addresses.clone()) },
-            _ => Constraint { key: Key::NodeRole, rule: constraint.rule.clone() },
-        };
-        is_replaced = true;
-    }
-    is_replaced
 }
 
 #[cfg(test)]
@@ -93,11 +69,8 @@ mod tests {
         for (text, node) in
             [("node.role==manager", "w1"), ("node.role!=worker", "w1"), ("node.role==worker", "w2")]
         {
-            let mut spec = written(&two, None, text);
+            let spec = written(&two, None, text);
             assert_eq!(admitted(&two, &spec), [node], "{text}");
-            assert!(replace_by_addresses(&two, &mut spec));
-            assert_eq!(spec.task.placement.constraints[0].key, Key::NodeIp);
-            assert_eq!(admitted(&two, &spec), [node], "{text} for older managers");
         }
         // Written before any worker has joined.
         assert_eq!(admitted(&two, &written(&state(0), None, "node.role==worker")), ["w2"]);

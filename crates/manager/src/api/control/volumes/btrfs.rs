@@ -17,7 +17,7 @@ pub fn admit(state: &State, name: &str, spec: &VolumeSpec) -> Result<(), Failure
     {
         return Ok(());
     }
-    if state.node_count() > 0 && state.nodes().all(|node| node.description.lacks_btrfs()) {
+    if state.node_count() > 0 && state.nodes().all(|node| node.description.worker.lacks_btrfs) {
         let message = format!(
             "volume `{name}` needs btrfs for snapshots or a second copy, and no worker can use btrfs ({HINT}); use \
              one copy and no snapshots, or add a worker with btrfs"
@@ -30,7 +30,7 @@ pub fn admit(state: &State, name: &str, spec: &VolumeSpec) -> Result<(), Failure
 
 /// Refuses a node that cannot use btrfs as the home of a volume that needs it.
 pub fn admit_on(state: &State, name: &str, node: NodeId) -> Result<(), Failure> {
-    let Some(node) = state.node(node).filter(|node| node.description.lacks_btrfs()) else {
+    let Some(node) = state.node(node).filter(|node| node.description.worker.lacks_btrfs) else {
         return Ok(());
     };
     let message = format!(

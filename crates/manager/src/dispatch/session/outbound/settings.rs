@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use cluster_model::ClusterVersion;
 use cluster_model::State;
-use cluster_model::understanding::{KNOWS_MONITORING, KNOWS_VOLUMES};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
 use cluster_raft::View;
@@ -37,7 +37,7 @@ impl Outbound<'_> {
 
     /// Sends who may read metrics, if that changed. A state that is behind could bring a revoked token back.
     async fn scraping(&mut self, state: &State, is_current: bool) -> Result<(), Failure> {
-        if !is_current || self.abilities.understands < KNOWS_MONITORING {
+        if !is_current || self.abilities.understands < ClusterVersion::V0_3 {
             return Ok(());
         }
         let Dispatch { scraping, clock, .. } = self.dispatch;
@@ -77,7 +77,7 @@ impl Outbound<'_> {
 
     /// Sends the log targets, if they changed. A worker forgets its places for those that an old state lacks.
     async fn log_orders(&mut self, view: &View, is_current: bool) -> Result<(), Failure> {
-        let is_wanted = is_current && self.abilities.understands >= KNOWS_MONITORING;
+        let is_wanted = is_current && self.abilities.understands >= ClusterVersion::V0_3;
         let orders = self.dispatch.log_targets.orders(view).filter(|_| is_wanted);
         let Some(orders) = orders.filter(|orders| self.log_orders.as_ref() != Some(orders)) else {
             return Ok(());
@@ -98,7 +98,7 @@ impl Outbound<'_> {
 
     /// Sends what there is to do for volumes beside running tasks, if that changed.
     pub(super) async fn volume_work(&mut self, state: &State) -> Result<(), Failure> {
-        if self.abilities.understands < KNOWS_VOLUMES || !state.has_had_volumes() {
+        if self.abilities.understands < ClusterVersion::V0_2 || !state.has_had_volumes() {
             return Ok(());
         }
         // Sent even when empty: the worker may still be doing what an earlier session asked for.

@@ -1,11 +1,7 @@
-//! How a container's spec is stored, and how it grows.
+//! Serde adapter for a container's spec. The layouts of 0.3.0 store its options inside the stop signal.
 //!
-//! Commands and snapshots hold values without the names of their fields, so the fields of the first
-//! release are frozen in their order. Newer ones stand in one place and are stored by name. That
-//! place is the stop signal: postcard writes an absent `Option` as 0 and a present one as 1; here a
-//! 2 says that options come before it. In JSON, which workers write, an object stands there. A spec without options has the same bytes in every release;
-//! one with options belongs to a newer set of commands (`command::sets`), which keeps it from
-//! managers that would not understand it.
+//! Postcard writes an absent `Option` as 0 and a present one as 1. Here the tag 2 means that the options, as JSON, precede
+//! the signal. In the JSON files of workers, an object takes the place of the signal.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +9,44 @@ use serde::de::Error as _;
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{ContainerOptions, ContainerSpec, Mount};
+use crate::spec::{ContainerOptions, ContainerSpec, Mount};
+
+pub(crate) fn serialize<S: Serializer>(
+    spec: &ContainerSpec,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    if serializer.is_human_readable() {
+        spec.serialize(serializer)
+    } else {
+        write_layout(spec, serializer)
+    }
+}
+
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<ContainerSpec, D::Error> {
+    if deserializer.is_human_readable() {
+        ContainerSpec::deserialize(deserializer)
+    } else {
+        read_layout(deserializer)
+    }
+}
+
+pub(super) fn write_layout<S: Serializer>(
+    spec: &ContainerSpec,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    ContainerLayout::from(spec.clone()).serialize(serializer)
+}
+
+pub(super) fn read_layout<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<ContainerSpec, D::Error> {
+    ContainerLayout::deserialize(deserializer).map(Into::into)
+}
 
 #[derive(Serialize, Deserialize)]
-#[serde(rename = "ContainerSpec")]
-pub(super) struct Stored {
+struct ContainerLayout {
     image: String,
     entrypoint: Vec<String>,
     args: Vec<String>,
@@ -40,7 +69,6 @@ struct StopSignal {
 
 /// As commands and snapshots hold it. The first two variants are the frozen `Option`.
 #[derive(Serialize, Deserialize)]
-#[serde(rename = "StopSignal")]
 enum InBytes {
     Absent,
     Present(String),
@@ -98,7 +126,7 @@ impl<'de> Deserialize<'de> for StopSignal {
     }
 }
 
-impl From<ContainerSpec> for Stored {
+impl From<ContainerSpec> for ContainerLayout {
     fn from(spec: ContainerSpec) -> Self {
         Self {
             image: spec.image,
@@ -117,8 +145,8 @@ impl From<ContainerSpec> for Stored {
     }
 }
 
-impl From<Stored> for ContainerSpec {
-    fn from(stored: Stored) -> Self {
+impl From<ContainerLayout> for ContainerSpec {
+    fn from(stored: ContainerLayout) -> Self {
         let StopSignal { signal: stop_signal, options } = stored.stop_signal;
         Self {
             image: stored.image,
@@ -134,82 +162,6 @@ impl From<Stored> for ContainerSpec {
             stop_grace_period_ms: stored.stop_grace_period_ms,
             labels: stored.labels,
             options,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The struct as 0.1.0 stored it, as far as the place that grew.
-    #[derive(Serialize)]
-    struct First {
-        image: String,
-        entrypoint: Vec<String>,
-        args: Vec<String>,
-        env: Vec<(String, String)>,
-        optional: (Option<String>, Option<String>, Option<String>),
-        mounts: Vec<Mount>,
-        read_only: bool,
-        stop_signal: Option<String>,
-        stop_grace_period_ms: u64,
-        labels: BTreeMap<String, String>,
-    }
-
-    fn first(signal: Option<&str>) -> Vec<u8> {
-        postcard::to_allocvec(&First {
-            image: "web:1".into(),
-            entrypoint: Vec::new(),
-            args: Vec::new(),
-            env: Vec::new(),
-            optional: (None, None, None),
-            mounts: Vec::new(),
-            read_only: false,
-            stop_signal: signal.map(Into::into),
-            stop_grace_period_ms: 10_000,
-            labels: BTreeMap::new(),
-        })
-        .unwrap()
-    }
-
-    fn spec(signal: Option<&str>) -> ContainerSpec {
-        ContainerSpec {
-            image: "web:1".into(),
-            stop_signal: signal.map(Into::into),
-            stop_grace_period_ms: 10_000,
-            ..ContainerSpec::default()
-        }
-    }
-
-    #[test]
-    fn without_options_the_bytes_are_the_first_releases() {
-        for signal in [None, Some("SIGINT")] {
-            let bytes = postcard::to_allocvec(&spec(signal)).unwrap();
-            assert_eq!(bytes, first(signal));
-            assert_eq!(postcard::from_bytes::<ContainerSpec>(&bytes).unwrap(), spec(signal));
-        }
-    }
-
-    #[test]
-    fn options_come_back_with_the_fields_around_them() {
-        for signal in [None, Some("SIGINT")] {
-            let mut spec = spec(signal);
-            spec.options.cap_add = vec!["NET_ADMIN".into()];
-            spec.options.oom_score_adj = -5;
-            let bytes = postcard::to_allocvec(&spec).unwrap();
-            assert_eq!(postcard::from_bytes::<ContainerSpec>(&bytes).unwrap(), spec);
-            let text = serde_json::to_string(&spec).unwrap();
-            assert_eq!(serde_json::from_str::<ContainerSpec>(&text).unwrap(), spec);
-        }
-    }
-
-    #[test]
-    fn in_json_the_signal_stays_what_it_was() {
-        for (signal, written) in [(None, "null"), (Some("SIGINT"), "\"SIGINT\"")] {
-            let text = serde_json::to_string(&spec(signal)).unwrap();
-            assert!(text.contains(&format!("\"stop_signal\":{written},")), "{text}");
-            assert_eq!(serde_json::from_str::<ContainerSpec>(&text).unwrap(), spec(signal));
         }
     }
 }

@@ -1,0 +1,27 @@
+//! Raises the cluster's version once every manager runs this release. From then on they write only its format.
+
+use std::time::Duration;
+
+use cluster_model::{ClusterVersion, Command};
+
+use crate::context::Context;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub async fn run(context: Context) -> anyhow::Result<()> {
+    while context.raft.look(|view| view.state.version()) < ClusterVersion::CURRENT {
+        // No user asked for this, so it must not lock out an older manager that is unreachable.
+        if context.raft.all_report(ClusterVersion::CURRENT) {
+            match context.propose(Command::RaiseVersion).await {
+                Ok(_) => {
+                    tracing::info!(version = %ClusterVersion::CURRENT, "raised the cluster version")
+                }
+                Err(failure) => {
+                    tracing::debug!(reason = %failure, "failed to raise the cluster version")
+                }
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    std::future::pending().await
+}

@@ -1,0 +1,61 @@
+//! The cluster version that each command needs.
+//!
+//! The leader accepts a command above the cluster's version only if every manager supports it. A manager that finds a newer
+//! command in its log stops instead of skipping it.
+
+use super::Command;
+use crate::alerts::AlertChange;
+use crate::ingress::certificates::CertificateChange;
+use crate::legacy::requirements::{alert_target_needs_0_4, spec_needs_0_4};
+use crate::monitoring::MonitoringChange;
+use crate::version::ClusterVersion;
+use crate::volume::change::{DataChange, PartChange};
+
+impl Command {
+    /// Returns the oldest version that can apply this command. No manager of a group is older than 0.3.0.
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            Command::RaiseVersion => ClusterVersion::CURRENT,
+            Command::WriteService(write) if spec_needs_0_4(&write.change.spec().task) => {
+                write.change.spec().task.min_version.unwrap_or_default().max(ClusterVersion::V0_4)
+            }
+            Command::ChangeMonitoring {
+                change: MonitoringChange::Alerts(AlertChange::Create { spec, .. }),
+                ..
+            } if alert_target_needs_0_4(spec) => ClusterVersion::V0_4,
+            Command::SetLease { .. }
+            | Command::ChangeCertificates(
+                CertificateChange::BeginCaRotation(_)
+                | CertificateChange::FinishCaRotation { .. }
+                | CertificateChange::RetireUpload { .. }
+                | CertificateChange::WithdrawUpload { .. }
+                | CertificateChange::ReplaceKey { .. }
+                | CertificateChange::RecordRevocation { .. },
+            ) => ClusterVersion::V0_4,
+            Command::ChangeData { change, .. } => change.min_version(),
+            _ => ClusterVersion::V0_3,
+        }
+    }
+}
+
+impl DataChange {
+    fn min_version(&self) -> ClusterVersion {
+        match self {
+            DataChange::BeginBackups { .. }
+            | DataChange::CancelRestores { .. }
+            | DataChange::PromoteReplacements { .. }
+            | DataChange::RememberBackupTarget
+            | DataChange::RestoreSet { .. }
+            | DataChange::RollBackSets { .. }
+            | DataChange::SeparatePasswords
+            | DataChange::Part {
+                change:
+                    PartChange::PlaceReplacement { .. }
+                    | PartChange::RemoveAside { .. }
+                    | PartChange::RepositoryOpened { .. },
+                ..
+            } => ClusterVersion::V0_4,
+            _ => ClusterVersion::V0_3,
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! The stored format of commands and states.
+//!
+//! The first byte is the [`ClusterVersion`] that is needed to read the rest. Since 0.4.0, values are stored as JSON, by the
+//! names of their fields, and unknown names are refused. A release may therefore add tables, fields and variants, but it
+//! must never rename or remove one.
+//!
+//! A cluster may have a million tasks, so tasks, plans and status reports are stored by position instead, with postcard.
+//! Each such row ends with an optional extension, which is stored by name and holds the row's newer fields.
+//!
+//! Until every manager of a cluster runs 0.4.0, the encoders write the formats of 0.3.0; see [`crate::legacy`].
+
+mod bulk;
+pub(crate) mod rows;
+#[cfg(test)]
+mod tests;
+
+use std::borrow::Cow;
+use std::io::{self, BufRead, Read, Write};
+
+use serde::{Deserialize, Serialize};
+
+use self::bulk::Extended;
+use crate::command::{Change, Command, Envelope, StatusReport};
+use crate::id::NodeId;
+use crate::legacy;
+use crate::state::{State, Tables};
+use crate::task::Task;
+use crate::version::ClusterVersion;
+
+/// The maximum size of one string or byte field in a state of 0.3.0. Validation keeps fields far below this.
+const MAX_LEGACY_FIELD_BYTES: usize = 16 << 20;
+/// Tasks are written in blocks of about this size, each after its length.
+const TASK_BLOCK_BYTES: usize = 256 << 10;
+
+/// An error of encoding or decoding a command or a state.
+#[derive(Debug, thiserror::Error)]
+pub enum FormatError {
+    #[error("the payload is empty")]
+    Empty,
+    #[error("the payload is from a newer version (format {0})")]
+    Newer(u8),
+    #[error("the payload does not match its layout")]
+    Positional(#[from] postcard::Error),
+    #[error("the payload does not match its fields")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredEnvelope<'a> {
+    user: Cow<'a, str>,
+    at_ms: Option<u64>,
+    body: StoredBody<'a>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum StoredBody<'a> {
+    Json(String),
+    Plan { at_ms: u64, changes: Vec<Extended<'a, Change>> },
+    Status(Vec<(NodeId, Extended<'a, StatusReport>)>),
+}
+
+/// Returns the version that is needed to read an encoded command or state.
+pub fn version_of(bytes: &[u8]) -> ClusterVersion {
+    ClusterVersion(bytes.first().copied().unwrap_or_default())
+}
+
+/// Encodes a command for the envelope's version, or for a newer one if the command needs that.
+pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, FormatError> {
+    let version = envelope.version.max(envelope.body.min_version());
+    if version < ClusterVersion::V0_4 {
+        return Ok(legacy::command::encode(envelope)?);
+    }
+    let body = match &envelope.body {
+        Command::Plan { at_ms, changes } => StoredBody::Plan {
+            at_ms: *at_ms,
+            changes: changes.iter().map(Extended::new).collect::<Result<_, _>>()?,
+        },
+        Command::RecordStatus { reports } => {
+            let rows = reports.iter().map(|(node, report)| Ok((*node, Extended::new(report)?)));
+            StoredBody::Status(rows.collect::<Result<_, FormatError>>()?)
+        }
+        other => StoredBody::Json(serde_json::to_string(other)?),
+    };
+    let stored =
+        StoredEnvelope { user: Cow::Borrowed(&envelope.user), at_ms: envelope.at_ms, body };
+    Ok(postcard::to_extend(&stored, vec![version.0])?)
+}
+
+/// Decodes a command of this or any earlier release.
+pub fn decode_command(bytes: &[u8]) -> Result<Envelope, FormatError> {
+    let (&first, rest) = bytes.split_first().ok_or(FormatError::Empty)?;
+    if (1..=legacy::command::LAST_SET).contains(&first) {
+        return Ok(legacy::command::decode(first, rest)?);
+    }
+    let version = supported_version(first)?;
+    let StoredEnvelope { user, at_ms, body } = postcard::from_bytes(rest)?;
+    let body = match body {
+        StoredBody::Json(json) => serde_json::from_str(&json)?,
+        StoredBody::Plan { at_ms, changes } => Command::Plan {
+            at_ms,
+            changes: changes.into_iter().map(Extended::into_row).collect::<Result<_, _>>()?,
+        },
+        StoredBody::Status(rows) => {
+            let reports = rows.into_iter().map(|(node, row)| Ok((node, row.into_row()?)));
+            Command::RecordStatus { reports: reports.collect::<Result<_, FormatError>>()? }
+        }
+    };
+    Ok(Envelope { version, user: user.into_owned(), at_ms, body })
+}
+
+/// Encodes a state in the format of its cluster version. Equal states yield equal bytes. `out` should be buffered.
+pub fn encode_state(state: &State, mut out: impl Write) -> Result<(), FormatError> {
+    let is_legacy = state.version() < ClusterVersion::V0_4;
+    let Some((format, layout)) = is_legacy.then(|| legacy::state::downgrade(state)).flatten()
+    else {
+        return encode_by_name(state, &mut out);
+    };
+    Ok(out.write_all(&postcard::to_extend(&layout, vec![format])?)?)
+}
+
+/// Writes the version, one line of JSON with all tables except the tasks, and the blocks of tasks. An empty block is last.
+pub(crate) fn encode_by_name(state: &State, out: &mut dyn Write) -> Result<(), FormatError> {
+    let mut bytes = vec![state.version().max(ClusterVersion::V0_4).0];
+    serde_json::to_writer(&mut bytes, &state.tables)?;
+    bytes.push(b'\n');
+    out.write_all(&bytes)?;
+    let mut tasks = state.tasks();
+    loop {
+        bytes.clear();
+        while bytes.len() < TASK_BLOCK_BYTES
+            && let Some(task) = tasks.next()
+        {
+            bytes = postcard::to_extend(&Extended::new(task)?, bytes)?;
+        }
+        out.write_all(&u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes())?;
+        out.write_all(&bytes)?;
+        if bytes.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
+/// Decodes a state of this or any earlier release, and leaves `input` at its end.
+pub fn decode_state(input: &mut dyn BufRead) -> Result<State, FormatError> {
+    let mut first = [0];
+    input.read_exact(&mut first)?;
+    let [first] = first;
+    if (1..=legacy::state::LAST_FORMAT).contains(&first) {
+        let (layout, _) = postcard::from_io((input, &mut vec![0; MAX_LEGACY_FIELD_BYTES]))?;
+        return Ok(legacy::state::upgrade(first, layout).into());
+    }
+    supported_version(first)?;
+    let mut bytes = Vec::new();
+    input.read_until(b'\n', &mut bytes)?;
+    let mut tables: Tables = serde_json::from_slice(&bytes)?;
+    loop {
+        let mut length = [0; 4];
+        input.read_exact(&mut length)?;
+        let length = u32::from_le_bytes(length);
+        if length == 0 {
+            return Ok(tables.into());
+        }
+        // The buffer grows with the bytes that arrive, so a damaged length cannot exhaust the memory.
+        bytes = Vec::with_capacity(2 * TASK_BLOCK_BYTES);
+        if (&mut *input).take(length.into()).read_to_end(&mut bytes)? < length as usize {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        let mut rest = bytes.as_slice();
+        while !rest.is_empty() {
+            let row: Extended<'_, Task>;
+            (row, rest) = postcard::take_from_bytes(rest)?;
+            tables.tasks.insert(row.into_row()?);
+        }
+    }
+}
+
+fn supported_version(byte: u8) -> Result<ClusterVersion, FormatError> {
+    let version = ClusterVersion(byte);
+    let is_supported = (ClusterVersion::V0_4..=ClusterVersion::CURRENT).contains(&version);
+    is_supported.then_some(version).ok_or(FormatError::Newer(byte))
+}

@@ -1,0 +1,89 @@
+//! The rows that are stored by position, and their extensions.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::{Change, StatusReport};
+use crate::is_default;
+use crate::task::{Conditions, StatusReason, Task};
+
+/// The fields that were added to tasks, plan steps and status reports after their positional layout was frozen.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct RowExtension {
+    #[serde(skip_serializing_if = "is_default")]
+    conditions: Conditions,
+}
+
+pub(super) trait BulkRow: Clone {
+    /// Splits the row into its positional part and its extension.
+    fn split(&self) -> (Cow<'_, Self>, RowExtension);
+    fn extend(&mut self, extension: RowExtension);
+}
+
+/// A stored row. Most rows have an empty extension, which takes one byte.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Extended<'a, T: Clone> {
+    row: Cow<'a, T>,
+    extension_json: Option<String>,
+}
+
+impl<'a, T: BulkRow> Extended<'a, T> {
+    pub(super) fn new(row: &'a T) -> serde_json::Result<Self> {
+        let (row, extension) = row.split();
+        let extension_json = (!is_default(&extension)).then(|| serde_json::to_string(&extension));
+        Ok(Self { row, extension_json: extension_json.transpose()? })
+    }
+
+    pub(super) fn into_row(self) -> serde_json::Result<T> {
+        let mut row = self.row.into_owned();
+        if let Some(json) = self.extension_json {
+            row.extend(serde_json::from_str(&json)?);
+        }
+        Ok(row)
+    }
+}
+
+impl BulkRow for Task {
+    fn split(&self) -> (Cow<'_, Self>, RowExtension) {
+        (Cow::Borrowed(self), RowExtension { conditions: self.conditions().clone() })
+    }
+
+    fn extend(&mut self, extension: RowExtension) {
+        self.status.details.edit(|details| details.conditions = extension.conditions);
+    }
+}
+
+impl BulkRow for StatusReport {
+    fn split(&self) -> (Cow<'_, Self>, RowExtension) {
+        let mut row = Cow::Borrowed(self);
+        let conditions = self.conditions.clone();
+        if !is_default(&conditions) {
+            row.to_mut().conditions = Conditions::default();
+        }
+        (row, RowExtension { conditions })
+    }
+
+    fn extend(&mut self, extension: RowExtension) {
+        self.conditions = extension.conditions;
+    }
+}
+
+impl BulkRow for Change {
+    fn split(&self) -> (Cow<'_, Self>, RowExtension) {
+        let conditions = match self {
+            Change::Explain { reason, .. } => StatusReason::Pending(*reason).into(),
+            _ => Conditions::default(),
+        };
+        (Cow::Borrowed(self), RowExtension { conditions })
+    }
+
+    fn extend(&mut self, extension: RowExtension) {
+        if let (Change::Explain { reason, .. }, Some(StatusReason::Pending(stored))) =
+            (self, extension.conditions.reason)
+        {
+            *reason = stored;
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! Readers and writers for the stored formats and status messages of releases up to 0.3.0.
+//!
+//! Those releases stored commands and states with postcard, which has no field names, so a struct could not grow. Each
+//! feature found its own place for new data: nested tables, the tag of the stop signal, hidden node labels, or the text of
+//! a message. This module converts between those layouts and the flat types of the rest of the crate.
+//!
+//! The readers stay forever. The writers serve managers of 0.3.0 during a rolling upgrade, and the snapshots of older
+//! clients. The module is frozen, and the golden files in `crates/raft/tests/golden` check every byte. A new feature does
+//! not change it: a new field of a struct that 0.3.0 stored by position only needs the attribute of [`added`].
+
+pub mod added;
+pub(crate) mod command;
+pub(crate) mod container;
+pub(crate) mod json;
+pub mod messages;
+pub(crate) mod node;
+pub(crate) mod ports;
+pub(crate) mod requirements;
+pub(crate) mod state;
+pub mod worker_specs;

@@ -1,0 +1,214 @@
+//! The layout of command sets 1 to 12. Set 12 was written only by development builds of 0.4.0.
+//!
+//! A variant is identified by its position. Five variants write a service, and `By` adds a user and a time to another.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{json, messages, node};
+use crate::cluster::{Cluster, Manager, Secret, Upkeep};
+use crate::command::{
+    Change, Command, Envelope, NewContent, NewVolume, ServiceChange, ServiceWrite, StatusReport,
+    Steer,
+};
+use crate::event::Event;
+use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
+use crate::ingress::certificates::CertificateChange;
+use crate::ingress::{IngressChange, Routing};
+use crate::monitoring::MonitoringChange;
+use crate::network::{NetworkSpec, Range};
+use crate::node::{NodeDescription, NodeSpec};
+use crate::queue::Dependency;
+use crate::registry::Credentials;
+use crate::secrets::{Content, FileKind};
+use crate::security::Secure;
+use crate::spec::{ServiceSpec, Strategy};
+use crate::task::Conditions;
+use crate::user::UserChange;
+use crate::version::ClusterVersion;
+use crate::volume::change::DataChange;
+use crate::volume::moving::{Copied, Source};
+use crate::volume::{PartCopy, PartName, VolumeSpec};
+
+/// The newest set that 0.3.0 reads.
+pub(crate) const SET_OF_0_3: u8 = 11;
+pub(crate) const LAST_SET: u8 = 12;
+
+#[rustfmt::skip]
+#[derive(Serialize, Deserialize)]
+enum OldCommand {
+    Bootstrap(Box<Cluster>),
+    CreateService { id: ServiceId, spec: Arc<ServiceSpec>, at_ms: u64 },
+    UpdateService { id: ServiceId, version: u64, spec: Arc<ServiceSpec>, at_ms: u64, give_up: Vec<TaskId> },
+    RemoveService { id: ServiceId, at_ms: u64, version: Option<u64> },
+    RollBackService { id: ServiceId, version: u64, to: Option<u32>, at_ms: u64 },
+    SteerRollout { id: ServiceId, steer: Steer, at_ms: u64 },
+    UpdateCluster { version: u64, strategy: Strategy },
+    RegisterNode { id: NodeId, name: String, at_ms: u64 },
+    NodeReady { id: NodeId, #[serde(with = "node")] description: Box<NodeDescription>, at_ms: u64 },
+    UpdateNode { id: NodeId, version: u64, spec: NodeSpec, at_ms: u64 },
+    RemoveNode { id: NodeId, force: bool, at_ms: u64 },
+    PutManager { id: NodeId, manager: Manager },
+    RemoveManager { id: NodeId },
+    SetWorkerToken(Secret),
+    SetManagerToken(Secret),
+    Plan { at_ms: u64, changes: Vec<Change> },
+    RecordStatus { reports: Vec<(NodeId, StatusReport)> },
+    UpdateUpkeep { version: u64, upkeep: Upkeep },
+    Recover { version: u64, id: NodeId, manager: Manager },
+    Secure(Secure),
+    SetLogin { scope: String, credentials: Option<Credentials>, at_ms: u64 },
+    CreateNetwork { id: NetworkId, spec: NetworkSpec, pool: Range, at_ms: u64 },
+    RemoveNetwork { id: NetworkId },
+    ExtendNetwork { id: NetworkId, subnets: Vec<Range> },
+    CreateFile { kind: FileKind, name: String, labels: Labels, template: bool, content: Content, at_ms: u64 },
+    UpdateFile { kind: FileKind, name: String, content: Content, roll: bool, at_ms: u64 },
+    RemoveFile { kind: FileKind, name: String },
+    CreateVolume { name: String, #[serde(with = "json")] spec: VolumeSpec, from: Option<(Source, u64)>, at_ms: u64 },
+    WriteService { volumes: Vec<NewVolume>, contents: Vec<NewContent>, change: ServiceChange, at_ms: u64 },
+    UpdateVolume { name: String, #[serde(with = "json")] spec: VolumeSpec },
+    RemoveVolume { name: String, at_ms: u64 },
+    ResetPart { volume: String, part: PartName, at_ms: u64 },
+    MovePart { volume: String, part: PartName, to: Option<NodeId>, ticket: u64, at_ms: u64 },
+    RemoveVersion { kind: FileKind, name: String, version: u32, force: bool },
+    RecordVolumes { node: NodeId, copied: Vec<Copied>, discarded: Vec<PartCopy>, at_ms: u64 },
+    ChangeUsers(UserChange),
+    QueueChange { change: ServiceChange, volumes: Vec<NewVolume>, after: Vec<Dependency>, at_ms: u64 },
+    WithdrawChanges { changes: Vec<(String, u64)> },
+    WriteRoutedService {
+        volumes: Vec<NewVolume>, contents: Vec<NewContent>, change: ServiceChange, after: Vec<Dependency>,
+        #[serde(with = "json")] routing: Routing, at_ms: u64,
+    },
+    ChangeIngress(#[serde(with = "json")] IngressChange),
+    ChangeCertificates(#[serde(with = "json")] CertificateChange),
+    ChangeData { #[serde(with = "json")] change: DataChange, at_ms: u64 },
+    ChangeMonitoring { #[serde(with = "json")] change: MonitoringChange, at_ms: u64 },
+    RecordEvents { #[serde(with = "json")] events: Vec<Event>, at_ms: u64 },
+    /// Another command follows in the bytes.
+    By { user: String, at_ms: u64 },
+    LabelFile { kind: FileKind, name: String, labels: Labels, at_ms: u64 },
+    SetLease { version: u64, lease_ms: u64 },
+}
+
+type Labels = BTreeMap<String, String>;
+
+/// Generates both conversions for the variants that have the same fields in the old and the present enum.
+macro_rules! unchanged {
+    ($($variant:ident $fields:tt)*) => {
+        fn upgrade_unchanged(old: OldCommand) -> Option<Command> {
+            match old {
+                $(OldCommand::$variant $fields => Some(Command::$variant $fields),)*
+                _ => None,
+            }
+        }
+
+        fn downgrade_unchanged(command: Command) -> Option<OldCommand> {
+            match command {
+                $(Command::$variant $fields => Some(OldCommand::$variant $fields),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+unchanged! {
+    Bootstrap(cluster) RemoveService { id, at_ms, version } RollBackService { id, version, to, at_ms }
+    SteerRollout { id, steer, at_ms } UpdateCluster { version, strategy } RegisterNode { id, name, at_ms }
+    NodeReady { id, description, at_ms } UpdateNode { id, version, spec, at_ms } RemoveNode { id, force, at_ms }
+    PutManager { id, manager } RemoveManager { id } SetWorkerToken(token) SetManagerToken(token)
+    Plan { at_ms, changes } RecordStatus { reports } UpdateUpkeep { version, upkeep } Recover { version, id, manager }
+    Secure(change) SetLogin { scope, credentials, at_ms } CreateNetwork { id, spec, pool, at_ms } RemoveNetwork { id }
+    ExtendNetwork { id, subnets } CreateFile { kind, name, labels, template, content, at_ms }
+    UpdateFile { kind, name, content, roll, at_ms } RemoveFile { kind, name } CreateVolume { name, spec, from, at_ms }
+    UpdateVolume { name, spec } RemoveVolume { name, at_ms } ResetPart { volume, part, at_ms }
+    MovePart { volume, part, to, ticket, at_ms } RemoveVersion { kind, name, version, force }
+    RecordVolumes { node, copied, discarded, at_ms } ChangeUsers(change) WithdrawChanges { changes }
+    ChangeIngress(change) ChangeCertificates(change) ChangeData { change, at_ms } ChangeMonitoring { change, at_ms }
+    RecordEvents { events, at_ms } LabelFile { kind, name, labels, at_ms } SetLease { version, lease_ms }
+}
+
+/// Decodes the bytes after the number of the set.
+pub(crate) fn decode(set: u8, bytes: &[u8]) -> postcard::Result<Envelope> {
+    let (user, at_ms, old) = match postcard::take_from_bytes(bytes)? {
+        (OldCommand::By { user, at_ms }, rest) => (user, Some(at_ms), postcard::from_bytes(rest)?),
+        (old, _) => (String::new(), None, old),
+    };
+    let mut body = upgrade(old).ok_or(postcard::Error::DeserializeBadEnum)?;
+    match &mut body {
+        Command::RecordStatus { reports } => {
+            for (_, report) in reports {
+                report.conditions =
+                    messages::conditions(report.message.as_deref(), report.error.as_deref());
+            }
+        }
+        Command::Plan { changes, .. } => {
+            for change in changes {
+                if let Change::Explain { message, reason, .. } = change {
+                    *reason = messages::pending_reason(message);
+                }
+            }
+        }
+        _ => {}
+    }
+    let version = if set > SET_OF_0_3 { ClusterVersion::V0_4 } else { ClusterVersion::V0_3 };
+    Ok(Envelope { version, user, at_ms, body })
+}
+
+/// Encodes a command as 0.3.0 does, including the number of the set.
+pub(crate) fn encode(envelope: &Envelope) -> postcard::Result<Vec<u8>> {
+    let mut bytes = vec![SET_OF_0_3];
+    if let Some(at_ms) = envelope.at_ms {
+        bytes = postcard::to_extend(&OldCommand::By { user: envelope.user.clone(), at_ms }, bytes)?;
+    }
+    let mut body = envelope.body.clone();
+    if let Command::RecordStatus { reports } = &mut body {
+        reports.iter_mut().for_each(|(_, report)| report.conditions = Conditions::default());
+    }
+    postcard::to_extend(&downgrade(body).ok_or(postcard::Error::SerdeSerCustom)?, bytes)
+}
+
+fn upgrade(old: OldCommand) -> Option<Command> {
+    let write = match old {
+        OldCommand::CreateService { id, spec, at_ms } => {
+            ServiceWrite::new(ServiceChange::Create { id, spec }, at_ms)
+        }
+        OldCommand::UpdateService { id, version, spec, at_ms, give_up } => {
+            ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up }, at_ms)
+        }
+        OldCommand::WriteService { volumes, contents, change, at_ms } => {
+            ServiceWrite { volumes, contents, ..ServiceWrite::new(change, at_ms) }
+        }
+        OldCommand::QueueChange { change, volumes, after, at_ms } => {
+            ServiceWrite { volumes, after: Some(after), ..ServiceWrite::new(change, at_ms) }
+        }
+        OldCommand::WriteRoutedService { volumes, contents, change, after, routing, at_ms } => {
+            let (after, routing) = ((!after.is_empty()).then_some(after), Some(routing));
+            ServiceWrite { volumes, contents, after, routing, ..ServiceWrite::new(change, at_ms) }
+        }
+        old => return upgrade_unchanged(old),
+    };
+    Some(write.into())
+}
+
+fn downgrade(command: Command) -> Option<OldCommand> {
+    let Command::WriteService(write) = command else { return downgrade_unchanged(command) };
+    let ServiceWrite { change, volumes, contents, routing, after, at_ms } = *write;
+    let is_bare = volumes.is_empty() && contents.is_empty();
+    Some(match (routing, after, change) {
+        (Some(_), Some(after), _) if after.is_empty() => return None,
+        (Some(routing), after, change) => {
+            let after = after.unwrap_or_default();
+            OldCommand::WriteRoutedService { volumes, contents, change, after, routing, at_ms }
+        }
+        (None, Some(after), change) => OldCommand::QueueChange { change, volumes, after, at_ms },
+        (None, None, ServiceChange::Create { id, spec }) if is_bare => {
+            OldCommand::CreateService { id, spec, at_ms }
+        }
+        (None, None, ServiceChange::Update { id, version, spec, give_up }) if is_bare => {
+            OldCommand::UpdateService { id, version, spec, at_ms, give_up }
+        }
+        (None, None, change) => OldCommand::WriteService { volumes, contents, change, at_ms },
+    })
+}

@@ -1,0 +1,159 @@
+//! Derives typed conditions from the messages of releases up to 0.3.0, which had no field for them.
+//!
+//! This is the only place that searches the product's own status messages. It serves older workers and managers, and tasks
+//! in the old stored format. Programs of 0.3.0 search for the same phrases, so workers must keep them while a rolling
+//! upgrade from that release is supported.
+
+use std::sync::Arc;
+
+use crate::task::{ClosedPorts, Conditions, FailureReason, PendingReason, StatusReason, Task};
+
+const UNHEALTHY: &str = "unhealthy";
+const AFTER_CLOSED_PORT: &str = " is published, but ";
+
+/// The first matching prefix counts.
+const PREFIXES: [(&str, StatusReason); 9] = [
+    (UNHEALTHY, StatusReason::Unhealthy),
+    ("not healthy yet", StatusReason::NotHealthyYet),
+    ("not ready: its readiness is not known yet", StatusReason::ReadinessUnknown),
+    ("not ready", StatusReason::NotReady),
+    ("nothing listens on port ", StatusReason::NotListening),
+    ("ended before it had been ready for the update's monitor time", StatusReason::FailedGate),
+    ("was ready before it failed", StatusReason::FailedWhileReady),
+    ("looking for", StatusReason::Pulling),
+    ("pulling", StatusReason::Pulling),
+];
+
+/// The first reason with a matching phrase counts, in the order of [`PendingReason`].
+const PENDING_PHRASES: [(PendingReason, &[&str]); 5] = [
+    (PendingReason::Backoff, &["waits before the next attempt"]),
+    (PendingReason::Volume, &["data of volume ", "its volume", "its data", "for data that"]),
+    (PendingReason::Resources, &[" insufficient ", " room", "no free address"]),
+    (PendingReason::Placement, &["meet constraint", " port ", "allowed per node"]),
+    (
+        PendingReason::Nodes,
+        &[" down", " drained", " paused", "heard from", "trouble of", "no workers"],
+    ),
+];
+
+/// Returns the conditions that the message and the error of a worker's report describe.
+pub fn conditions(message: Option<&str>, error: Option<&str>) -> Conditions {
+    let message = message.unwrap_or_default();
+    let by_prefix =
+        PREFIXES.iter().find(|(prefix, _)| message.starts_with(prefix)).map(|(_, reason)| *reason);
+    // The number 1 is written as a word.
+    let oom_kills = message
+        .split_once("out of memory: the kernel killed ")
+        .map(|(_, rest)| rest.split(' ').next().and_then(|count| count.parse().ok()).unwrap_or(1));
+    Conditions {
+        reason: by_prefix.or(is_pull_failure(message).then_some(StatusReason::PullFailed)),
+        failure: error.and_then(failure_reason),
+        oom_kills: oom_kills.unwrap_or(0),
+        closed_ports: closed_ports(message).map(Arc::new),
+    }
+}
+
+/// Returns the reason that the scheduler's explanation describes.
+pub fn pending_reason(message: &str) -> PendingReason {
+    let matches = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
+    PENDING_PHRASES
+        .iter()
+        .find(|(_, phrases)| matches(phrases))
+        .map_or(PendingReason::Other, |(reason, _)| *reason)
+}
+
+/// Returns the text of an unhealthy task without its label, as events have recorded it since 0.3.0.
+pub(crate) fn without_unhealthy_label(text: &str) -> &str {
+    text.strip_prefix(UNHEALTHY).unwrap_or(text).trim_start_matches([':', ' '])
+}
+
+/// Fills in the conditions of a task that was read from an old snapshot.
+pub(super) fn derive_conditions(task: &mut Task) {
+    if task.status.details.is_absent() {
+        return;
+    }
+    let is_unassigned = task.node.is_none();
+    task.status.details.edit(|details| {
+        details.conditions = match details.message.as_deref() {
+            Some(message) if is_unassigned => StatusReason::Pending(pending_reason(message)).into(),
+            message => conditions(message, details.error.as_deref()),
+        };
+    });
+}
+
+fn is_pull_failure(text: &str) -> bool {
+    text.contains("registry `") || text.contains("cannot be pulled")
+}
+
+fn failure_reason(error: &str) -> Option<FailureReason> {
+    if error.starts_with(UNHEALTHY) {
+        Some(FailureReason::Unhealthy)
+    } else if error.contains(AFTER_CLOSED_PORT) {
+        Some(FailureReason::NotListening)
+    } else if error.contains("is another image on this node") {
+        Some(FailureReason::ImageMismatch)
+    } else {
+        is_pull_failure(error).then_some(FailureReason::PullFailed)
+    }
+}
+
+fn closed_ports(message: &str) -> Option<ClosedPorts> {
+    let (before, after) = message.split_once(AFTER_CLOSED_PORT)?;
+    let open = ["(its programs listen on ", "(open ports: "];
+    let open = open.iter().find_map(|label| after.split_once(label)?.1.split_once(')'));
+    let list = message.split_once("; closed ports: ").and_then(|(_, list)| list.split(';').next());
+    let entries = || list.unwrap_or_default().split(", ");
+    Some(ClosedPorts {
+        first: before.rsplit(' ').next()?.parse().ok()?,
+        is_loopback_only: after.contains("127.0.0.1 only"),
+        open: open
+            .map_or("", |(list, _)| list)
+            .split(", ")
+            .filter_map(|port| port.parse().ok())
+            .collect(),
+        targets: entries().filter_map(|entry| entry.parse().ok()).collect(),
+        default_target: entries().find_map(|entry| entry.strip_suffix(" (default)")?.parse().ok()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_of_0_3_0_yield_their_reason() {
+        for (message, reason) in [
+            ("unhealthy: exit code 1", Some(StatusReason::Unhealthy)),
+            ("not healthy yet", Some(StatusReason::NotHealthyYet)),
+            ("not ready: its readiness is not known yet", Some(StatusReason::ReadinessUnknown)),
+            ("not ready: HTTP 503", Some(StatusReason::NotReady)),
+            ("nothing listens on port 80 yet", Some(StatusReason::NotListening)),
+            ("pulling web:1: 1 of 2 layers, 3 of 4 MiB", Some(StatusReason::Pulling)),
+            ("registry `ghcr.io` cannot be reached", Some(StatusReason::PullFailed)),
+            ("has 20 zombie processes", None),
+        ] {
+            assert_eq!(conditions(Some(message), None).reason, reason, "{message}");
+        }
+        assert_eq!(conditions(None, Some("exited with code 1")), Conditions::default());
+        assert_eq!(
+            conditions(None, Some("unhealthy: timeout")).failure,
+            Some(FailureReason::Unhealthy)
+        );
+    }
+
+    #[test]
+    fn closed_ports_and_oom_kills_are_found_between_other_warnings() {
+        let message = "a; port 80 is published, but nothing listens on it in the container (its programs listen on 22, \
+                       3000); closed ports: 80 (default), 9229; out of memory: the kernel killed 3 of its processes";
+        let found = conditions(Some(message), None);
+        let (open, targets) = (vec![22, 3000], vec![9229]);
+        let closed = ClosedPorts {
+            first: 80,
+            is_loopback_only: false,
+            open,
+            targets,
+            default_target: Some(80),
+        };
+        assert_eq!((found.closed_ports.as_deref(), found.oom_kills), (Some(&closed), 3));
+    }
+}

@@ -1,0 +1,371 @@
+//! The layout of state formats 1 to 10.
+//!
+//! Each format appended an optional group of tables to the last group, and omitted it while it was empty. Format 10 was
+//! written only by development builds of 0.4.0, and has the layout of format 9.
+
+use std::cell::Cell;
+use std::fmt;
+use std::marker::PhantomData;
+use std::mem::take;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use serde::de::Visitor;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::json::EmbeddedJson;
+use super::{messages, requirements};
+use crate::cluster::Cluster;
+use crate::event::{Cursor, Event, StoredHistory};
+use crate::id::{NodeId, ServiceId};
+use crate::ingress::certificates::{Certificate, Certificates, Challenge, Issuance, Issuers};
+use crate::ingress::{Routed, Routing, Settings};
+use crate::monitoring::Monitoring;
+use crate::network::Networks;
+use crate::node::Node;
+use crate::queue::QueuedChange;
+use crate::registry::Login;
+use crate::secrets::{FileKind, StoredFile};
+use crate::security::Security;
+use crate::service::Service;
+use crate::state::{self, MonitoringTables, State, Tables, UserTables};
+use crate::task::Task;
+use crate::user::{Shared, User};
+use crate::version::ClusterVersion;
+use crate::volume::protection::DataSettings;
+use crate::volume::{PartCopy, PlainPart, Volume};
+
+/// The newest format that 0.2.0 reads.
+const FORMAT_OF_0_2: u8 = 4;
+/// The newest format that 0.3.0 reads.
+const FORMAT_OF_0_3: u8 = 9;
+pub(crate) const LAST_FORMAT: u8 = 10;
+
+/// Postcard encodes a map in the same way as a list of its entries.
+type Rows<K, V> = Vec<(K, V)>;
+type JsonRows<K, V> = Rows<K, EmbeddedJson<V>>;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Format1 {
+    cluster: Option<Arc<Cluster>>,
+    nodes: Rows<NodeId, Arc<Node>>,
+    services: Rows<ServiceId, Arc<Service>>,
+    /// A map by id.
+    #[serde(serialize_with = "write_tasks", deserialize_with = "read_tasks")]
+    tasks: state::Pages<Task>,
+    endpoints_version: u64,
+    #[serde(deserialize_with = "tail")]
+    security: Option<Arc<Security>>,
+    #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
+    next: Option<Format2>,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Format2 {
+    logins: Rows<String, Arc<Login>>,
+    volume_homes: Rows<PlainPart, NodeId>,
+    #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
+    next: Option<Format3>,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Format3 {
+    networks: Option<Arc<Networks>>,
+    files: Rows<(FileKind, String), Arc<StoredFile>>,
+    /// Present, even if empty, once the cluster has had volumes.
+    #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
+    next: Option<Format4>,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Format4 {
+    volumes: JsonRows<String, Arc<Volume>>,
+    discards: Rows<(NodeId, PartCopy), u64>,
+    #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
+    next: Option<Format5>,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Format5 {
+    users: JsonRows<String, Arc<User>>,
+    shared: Option<Shared>,
+    version: u64,
+    #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
+    next: Option<Format6>,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Format6 {
+    queue: Rows<String, Arc<QueuedChange>>,
+    #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
+    next: Option<Format7>,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Format7 {
+    routed: JsonRows<ServiceId, Arc<Routed>>,
+    queued: JsonRows<String, Arc<Routing>>,
+    paused: Rows<String, String>,
+    troubles: Rows<NodeId, String>,
+    settings: EmbeddedJson<Arc<Settings>>,
+    uploaded: JsonRows<String, Arc<Certificate>>,
+    issuances: JsonRows<String, Arc<Issuance>>,
+    challenges: JsonRows<String, Challenge>,
+    issuers: EmbeddedJson<Arc<Issuers>>,
+    /// Present, even if empty, once the cluster has had protected volumes.
+    #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
+    next: Option<Format8>,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Format8 {
+    settings: EmbeddedJson<Arc<DataSettings>>,
+    #[serde(deserialize_with = "tail", skip_serializing_if = "Option::is_none")]
+    next: Option<Format9>,
+}
+
+/// Every cluster has events, so the outer groups may be present only to hold this one. The two flags record that.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Format9 {
+    has_had_volumes: bool,
+    has_had_protection: bool,
+    settings: EmbeddedJson<Arc<Monitoring>>,
+    version: u64,
+    events: JsonRows<Cursor, Arc<Event>>,
+    since_ms: u64,
+    forgotten: Cursor,
+    leader_term: u64,
+}
+
+fn rows<K: Ord + Clone, V: Clone>(table: &mut OrdMap<K, V>) -> Rows<K, V> {
+    take(table).into_iter().collect()
+}
+
+fn json_rows<K: Ord + Clone, V: Clone>(table: &mut OrdMap<K, V>) -> JsonRows<K, V> {
+    take(table).into_iter().map(|(key, value)| (key, EmbeddedJson(value))).collect()
+}
+
+fn table<K: Ord + Clone, V: Clone>(rows: Rows<K, V>) -> OrdMap<K, V> {
+    rows.into_iter().collect()
+}
+
+fn json_table<K: Ord + Clone, V: Clone>(rows: JsonRows<K, V>) -> OrdMap<K, V> {
+    rows.into_iter().map(|(key, value)| (key, value.0)).collect()
+}
+
+fn unless_empty<T: Default + PartialEq>(group: T) -> Option<T> {
+    (group != T::default()).then_some(group)
+}
+
+/// Returns the format number and the layout of a state, or `None` if 0.3.0 cannot read all of it.
+pub(crate) fn downgrade(state: &State) -> Option<(u8, Format1)> {
+    if requirements::state_needs_0_4(state) {
+        return None;
+    }
+    let mut tables = state.tables.clone();
+    let (has_had_volumes, has_had_protection) =
+        (take(&mut tables.has_had_volumes), state.has_had_protection());
+    let format9 = tables.monitoring.take().map(|MonitoringTables { settings, version, events }| {
+        let StoredHistory { mut events, since_ms, forgotten, leader_term } = events.into();
+        let (settings, events) = (EmbeddedJson(settings), json_rows(&mut events));
+        Format9 {
+            has_had_volumes,
+            has_had_protection,
+            settings,
+            version,
+            events,
+            since_ms,
+            forgotten,
+            leader_term,
+        }
+    });
+    let format8 = (has_had_protection || format9.is_some()).then(|| Format8 {
+        settings: EmbeddedJson(tables.data_settings.take().unwrap_or_default()),
+        next: format9,
+    });
+    let ingress = Arc::make_mut(&mut tables.ingress);
+    let format7 = unless_empty(Format7 {
+        routed: json_rows(&mut ingress.routed),
+        queued: json_rows(&mut ingress.queued),
+        paused: rows(&mut ingress.paused),
+        troubles: rows(&mut ingress.troubles),
+        settings: EmbeddedJson(take(&mut ingress.settings)),
+        uploaded: json_rows(&mut ingress.certificates.uploaded),
+        issuances: json_rows(&mut ingress.certificates.issuances),
+        challenges: json_rows(&mut ingress.certificates.challenges),
+        issuers: EmbeddedJson(take(&mut ingress.certificates.issuers)),
+        next: format8,
+    });
+    let format6 = unless_empty(Format6 { queue: rows(&mut tables.queue), next: format7 });
+    let users = Arc::make_mut(&mut tables.users);
+    let (shared, version) = (users.shared.take(), take(&mut users.version));
+    let format5 = unless_empty(Format5 {
+        users: json_rows(&mut users.users),
+        shared,
+        version,
+        next: format6,
+    });
+    let needs_0_3 = format5.is_some() || requirements::specs_need_0_3(state);
+    let format4 = (has_had_volumes || format5.is_some()).then(|| Format4 {
+        volumes: json_rows(&mut tables.volumes),
+        discards: rows(&mut tables.discards),
+        next: format5,
+    });
+    let format3 = unless_empty(Format3 {
+        networks: tables.networks.take(),
+        files: rows(&mut tables.files),
+        next: format4,
+    });
+    let (logins, volume_homes) = (rows(&mut tables.logins), rows(&mut tables.volume_homes));
+    let mut services = rows(&mut tables.services);
+    for (_, service) in services.iter_mut().filter(|(_, service)| service.routed.is_some()) {
+        Arc::make_mut(service).routed = None;
+    }
+    let format1 = Format1 {
+        cluster: tables.cluster.take(),
+        nodes: rows(&mut tables.nodes),
+        services,
+        tasks: take(&mut tables.tasks),
+        endpoints_version: take(&mut tables.endpoints_version),
+        security: tables.security.take(),
+        next: unless_empty(Format2 { logins, volume_homes, next: format3 }),
+    };
+    // Anything that is left belongs to a table of a later release.
+    let is_complete = tables == Tables { version: tables.version, ..Tables::default() };
+    is_complete.then_some((if needs_0_3 { FORMAT_OF_0_3 } else { FORMAT_OF_0_2 }, format1))
+}
+
+pub(crate) fn upgrade(format: u8, format1: Format1) -> Tables {
+    let format2 = format1.next.unwrap_or_default();
+    let format3 = format2.next.unwrap_or_default();
+    let has_format4 = format3.next.is_some();
+    let format4 = format3.next.unwrap_or_default();
+    let format5 = format4.next.unwrap_or_default();
+    let format6 = format5.next.unwrap_or_default();
+    let format7 = format6.next.unwrap_or_default();
+    let has_format8 = format7.next.is_some();
+    let format8 = format7.next.unwrap_or_default();
+    let flags = format8.next.as_ref().map(|it| (it.has_had_volumes, it.has_had_protection));
+    let (has_had_volumes, has_had_protection) = flags.unwrap_or((has_format4, has_format8));
+
+    let mut tables = Tables {
+        version: if format > FORMAT_OF_0_3 {
+            ClusterVersion::V0_4
+        } else {
+            ClusterVersion::default()
+        },
+        cluster: format1.cluster,
+        nodes: table(format1.nodes),
+        services: table(format1.services),
+        tasks: format1.tasks,
+        endpoints_version: format1.endpoints_version,
+        security: format1.security,
+        logins: table(format2.logins),
+        volume_homes: table(format2.volume_homes),
+        networks: format3.networks,
+        ..Tables::default()
+    };
+    tables.files = table(format3.files);
+    tables.has_had_volumes = has_had_volumes;
+    tables.volumes = json_table(format4.volumes);
+    tables.discards = table(format4.discards);
+    let (users, shared, version) = (json_table(format5.users), format5.shared, format5.version);
+    tables.users = Arc::new(UserTables { users, shared, version });
+    tables.queue = table(format6.queue);
+    for (id, routed) in format7.routed {
+        if let Some(service) = tables.services.get_mut(&id) {
+            Arc::make_mut(service).routed = Some(routed.0);
+        }
+    }
+    let ingress = Arc::make_mut(&mut tables.ingress);
+    ingress.queued = json_table(format7.queued);
+    ingress.paused = table(format7.paused);
+    ingress.troubles = table(format7.troubles);
+    ingress.settings = format7.settings.0;
+    ingress.certificates = Certificates {
+        uploaded: json_table(format7.uploaded),
+        issuances: json_table(format7.issuances),
+        challenges: json_table(format7.challenges),
+        issuers: format7.issuers.0,
+    };
+    tables.data_settings = has_had_protection.then_some(format8.settings.0);
+    tables.monitoring = format8.next.map(|format9| {
+        let Format9 { settings, version, events, since_ms, forgotten, leader_term, .. } = format9;
+        let events =
+            StoredHistory { events: json_table(events), since_ms, forgotten, leader_term }.into();
+        MonitoringTables { settings: settings.0, version, events }
+    });
+    tables
+}
+
+impl State {
+    /// Returns a copy that is encoded in the oldest format that can hold it, for the snapshots of older clients.
+    ///
+    /// The client of 0.2.0 discards a snapshot that it cannot decode, so the events are left out if it can read all the
+    /// rest. The copy loses no typed condition of a task, because the reader derives them from the messages again.
+    pub fn for_older_clients(&self) -> State {
+        let mut state = self.clone();
+        state.tables.version = ClusterVersion::default();
+        let mut without_events = state.clone();
+        without_events.tables.monitoring = None;
+        let fits_0_2 = *self.monitoring() == Monitoring::default()
+            && downgrade(&without_events).is_some_and(|(format, _)| format == FORMAT_OF_0_2);
+        let state = if fits_0_2 { without_events } else { state };
+        let is_complete = downgrade(&state)
+            .is_some_and(|(_, layout)| postcard::to_io(&layout, std::io::sink()).is_ok());
+        if is_complete { state } else { self.clone() }
+    }
+}
+
+fn write_tasks<S: serde::Serializer>(
+    tasks: &state::Pages<Task>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    use serde::ser::SerializeSeq as _;
+    let mut rows = serializer.serialize_seq(Some(tasks.len()))?;
+    tasks.iter().try_for_each(|task| rows.serialize_element(&(task.id, task)))?;
+    rows.end()
+}
+
+fn read_tasks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<state::Pages<Task>, D::Error> {
+    crate::format::rows::fold(
+        deserializer,
+        |tasks: &mut state::Pages<Task>, (_, mut task): (u64, Task)| {
+            messages::derive_conditions(&mut task);
+            tasks.insert(task);
+        },
+    )
+}
+
+/// Reads an optional last field. The end of the input means `None`, but a value that cannot be decoded is an error.
+fn tail<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    struct TailVisitor<'a, T>(&'a Cell<bool>, PhantomData<T>);
+
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for TailVisitor<'_, T> {
+        type Value = Option<T>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an optional value, or the end")
+        }
+
+        fn visit_none<E>(self) -> Result<Self::Value, E> {
+            Ok(None)
+        }
+
+        fn visit_some<D: Deserializer<'de>>(
+            self,
+            deserializer: D,
+        ) -> Result<Self::Value, D::Error> {
+            self.0.set(true);
+            T::deserialize(deserializer).map(Some)
+        }
+    }
+
+    let has_begun = Cell::new(false);
+    match deserializer.deserialize_option(TailVisitor(&has_begun, PhantomData)) {
+        Err(_) if !has_begun.get() => Ok(None),
+        result => result,
+    }
+}

@@ -1,0 +1,53 @@
+//! Checks the versions of the group's members before a command is appended or a voter is added.
+
+use cluster_model::{ClusterVersion, NodeId, format};
+
+use super::RaftNode;
+use crate::peer_versions::VersionConflict;
+
+impl RaftNode {
+    /// Checks that every manager can apply an encoded command. A follower accepts any, because only the leader appends it.
+    pub(crate) fn check_versions(&self, command: &[u8]) -> Result<(), VersionConflict> {
+        let needed = format::version_of(command);
+        let is_leader = || self.leader().is_some_and(|(id, _)| id == self.id());
+        // A manager below the cluster's version stops by itself, and must not block the others.
+        if needed <= self.look(|view| view.state.version()) || !is_leader() {
+            return Ok(());
+        }
+        let mut members = self.members();
+        members.sort_by_key(|member| member.id);
+        members
+            .into_iter()
+            .try_for_each(|member| self.peer_versions().check(member.id, member.address, needed))
+    }
+
+    /// Returns the newest version that all managers are assumed to support, or `None` while one may still report.
+    pub fn common_version(&self) -> Option<ClusterVersion> {
+        let versions = self.peer_versions();
+        self.members().iter().try_fold(versions.own(), |common, member| {
+            Some(common.min(versions.assumed(member.id)?))
+        })
+    }
+
+    /// Whether every manager, reachable or not, has reported at least this version.
+    pub fn all_report(&self, version: ClusterVersion) -> bool {
+        self.members()
+            .iter()
+            .all(|member| self.peer_versions().reported(member.id) >= Some(version))
+    }
+
+    /// Checks that a new voter is not older than all present voters, so that the group never loses features.
+    pub(crate) fn check_new_voter(&self, id: NodeId) -> Result<(), String> {
+        let versions = self.peer_versions();
+        let voters = self.members().into_iter().filter(|member| member.voter && member.id != id);
+        let common = voters.map(|voter| versions.reported(voter.id).unwrap_or_default()).min();
+        let common = common.unwrap_or_default().max(self.look(|view| view.state.version()));
+        match versions.reported(id) {
+            Some(known) if known < common => Err(format!(
+                "manager {id} runs an older program than the others: it has version {known}, they have {common}; start \
+                 the newer program there and join again"
+            )),
+            _ => Ok(()),
+        }
+    }
+}

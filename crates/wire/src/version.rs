@@ -1,0 +1,100 @@
+//! The cluster version on the wire: the header of a manager's responses, and the version that a request needs.
+
+use cluster_model::ClusterVersion;
+use cluster_pb::VersionRequirement;
+use tonic::metadata::MetadataMap;
+
+use crate::{Code, Failure, contacts};
+
+/// The header in which each response to a client has the manager's version.
+pub const HEADER: &str = "cluster-understands";
+
+/// Returns the version of the manager that sent a response.
+pub fn of_manager(headers: &MetadataMap) -> ClusterVersion {
+    let reported = headers.get(HEADER).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+    // Managers of 0.2.0 sent the list of managers, but not their version.
+    let unreported = if headers.contains_key(contacts::KEY) {
+        ClusterVersion::V0_2
+    } else {
+        ClusterVersion::V0_1
+    };
+    reported.map_or(unreported, Into::into)
+}
+
+/// Refuses a field that a manager of this version would ignore.
+pub fn check(requirement: &VersionRequirement, manager: ClusterVersion) -> Result<(), Failure> {
+    if ClusterVersion::from(requirement.version) <= manager {
+        return Ok(());
+    }
+    // Managers name the fields of a service relative to its container, too.
+    let field = requirement.path.rsplit("task.container.").next().unwrap_or_default();
+    let problem = "the managers are of an earlier release, which does not know this; leave it out until they are upgraded";
+    Err(Failure::new(Code::OlderManager, format!("field `{field}`: {problem}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_pb::control::v1 as pb;
+    use cluster_pb::min_version;
+    use cluster_pb::types::v1::{self as types, Release};
+
+    use super::*;
+
+    #[test]
+    fn response_headers_identify_each_release() {
+        let mut headers = MetadataMap::new();
+        assert_eq!(of_manager(&headers), ClusterVersion::V0_1);
+        headers.insert(contacts::KEY, "10.0.0.1:7100".parse().unwrap());
+        assert_eq!(of_manager(&headers), ClusterVersion::V0_2);
+        headers.insert(HEADER, 9.into());
+        assert!((ClusterVersion::V0_3..ClusterVersion::V0_4).contains(&of_manager(&headers)));
+    }
+
+    #[test]
+    fn protobuf_and_model_have_the_same_versions() {
+        let in_protobuf =
+            (1..=u8::MAX).filter(|number| Release::try_from(i32::from(*number)).is_ok());
+        let in_model = [ClusterVersion::V0_2, ClusterVersion::V0_3, ClusterVersion::CURRENT];
+        assert_eq!(in_protobuf.map(ClusterVersion).collect::<Vec<_>>(), in_model);
+    }
+
+    #[test]
+    fn fields_of_0_4_are_not_sent_to_managers_of_0_3() {
+        let target = Some(pb::AlertTarget { header_secret: "token".into(), ..Default::default() });
+        let requirements = [
+            min_version(&pb::CreateAlertTargetRequest { target }),
+            min_version(&pb::UpdateClusterRequest { lease_ms: Some(0), ..Default::default() }),
+            min_version(&pb::RestoreVolumeRequest {
+                partners: vec![Default::default()],
+                ..Default::default()
+            }),
+        ];
+        for requirement in requirements.map(Option::unwrap) {
+            assert_eq!(
+                check(&requirement, ClusterVersion(9)).unwrap_err().code,
+                Code::OlderManager
+            );
+            check(&requirement, ClusterVersion::V0_4).unwrap();
+        }
+        assert_eq!(min_version(&pb::UpdateClusterRequest::default()), None);
+    }
+
+    #[test]
+    fn newest_nested_field_is_reported_with_its_path() {
+        let volume =
+            Some(types::VolumeSpec { protection: Some(Default::default()), ..Default::default() });
+        let mounts = vec![types::Mount::default(), types::Mount { volume, ..Default::default() }];
+        let container = Some(types::ContainerSpec {
+            mounts,
+            options: Some(Box::default()),
+            ..Default::default()
+        });
+        let task = Some(types::TaskSpec { container, ..Default::default() });
+        let spec = Some(types::ServiceSpec { task, ..Default::default() });
+        let requirement =
+            min_version(&pb::CreateServiceRequest { spec, ..Default::default() }).unwrap();
+        let message = check(&requirement, ClusterVersion::V0_2).unwrap_err().message;
+        assert!(message.starts_with("field `mounts[1].volume.protection`: "), "{message}");
+        check(&requirement, ClusterVersion::V0_3).unwrap();
+    }
+}
