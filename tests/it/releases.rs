@@ -2,10 +2,11 @@
 //! others are written all the time.
 
 mod meaning;
+mod recorded_lab;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
@@ -27,37 +28,61 @@ fn old_cluster(programs: &Path, old: &Path) -> Cluster {
     cluster
 }
 
-/// Asks one manager for something that the release before does not have.
-fn create_with_options(cluster: &Cluster, manager: &str, name: &str) -> Ran {
+fn context_of_one_manager(cluster: &Cluster, manager: &str) -> PathBuf {
     let mut context = Context::load(&cluster.lab().client_context_file()).expect("the context");
     context.managers = vec![format!("{}:7100", cluster.address(manager))];
     let path = cluster.lab().folder().join("one-manager.json");
     context.save(&path).expect("the context of one manager");
-    let line = ["service", "create", "--detach", "--name", name, "--init", "web:1"];
-    cluster.ctl_with(Place::Client, &path, &line)
+    path
 }
 
-/// What a release does not do yet, so that its upgrade is noticed.
-struct Lacks {
-    /// Options of containers: nobody can use them before all managers are new.
-    options: bool,
-    /// A process of its own for published ports: those of a worker are closed while it is replaced.
-    traffic: bool,
+/// Sends one manager a request that needs 0.4.0.
+fn change_lease(cluster: &Cluster, manager: &str) -> Ran {
+    let context = context_of_one_manager(cluster, manager);
+    cluster.ctl_with(Place::Client, &context, &["cluster", "update", "--lease", "30s"])
 }
 
 #[test]
 fn a_cluster_of_0_1_0_is_upgraded_under_load() {
-    is_upgraded("0.1.0", &Lacks { options: true, traffic: true });
+    is_upgraded("0.1.0");
 }
 
 #[test]
 fn a_cluster_of_0_2_0_is_upgraded_under_load() {
-    is_upgraded("0.2.0", &Lacks { options: false, traffic: false });
+    is_upgraded("0.2.0");
 }
 
 #[test]
 fn a_cluster_of_0_3_0_is_upgraded_under_load() {
-    is_upgraded("0.3.0", &Lacks { options: false, traffic: false });
+    is_upgraded("0.3.0");
+}
+
+/// Upgrades the managers one by one. A feature of this release is refused until the last one is upgraded.
+fn upgrade_managers_one_by_one(cluster: &Cluster, managers: &[String]) {
+    for manager in managers {
+        let ran = change_lease(cluster, manager);
+        assert!(ran.code == 1 && ran.stderr.contains("error[E0312]"), "{ran:?}");
+        restart(cluster, manager, "cluster-manager");
+        settled(cluster, NODES);
+        if managers.last() != Some(manager) {
+            let ran = change_lease(cluster, manager);
+            assert!(ran.code == 1 && ran.stderr.contains("error[E0310]"), "{ran:?}");
+        }
+    }
+}
+
+/// Managers before 0.3.0 cannot run in one group with this release.
+fn upgrade_managers_together(cluster: &Cluster, managers: &[String]) {
+    for manager in managers {
+        cluster.stop_agent(manager, "cluster-manager");
+    }
+    for manager in managers {
+        cluster.lab().start_agent(manager).expect("the manager starts");
+    }
+    until("the managers accept writes", SOON, || match change_lease(cluster, &managers[0]) {
+        ran if ran.code == 0 => Ok(()),
+        ran => Err(format!("{ran:?}")),
+    });
 }
 
 /// A service whose replicas have data must come up whichever programs are new by now.
@@ -68,7 +93,7 @@ fn begins_with_volume(cluster: &Cluster, name: &str) -> BTreeSet<String> {
     ids(&cluster.wait_running(name, 2, SOON))
 }
 
-fn is_upgraded(release: &str, lacks: &Lacks) {
+fn is_upgraded(release: &str) {
     let Some(old) = released::programs(release) else { return };
     let new = install::bin_dir();
     let programs = install::lab_base().join(format!("programs-of-{release}"));
@@ -83,13 +108,18 @@ fn is_upgraded(release: &str, lacks: &Lacks) {
     let before = servers(&cluster);
     assert_eq!(before.len(), 6, "{before:?}");
     let managers = nodes(&cluster, Role::Manager);
-    let early = create_with_options(&cluster, &managers[0], "early");
-    if lacks.options {
-        // They would pass over it, and take a call that they do not know for one about something that is gone.
-        assert!(early.stderr.contains("error[E0312]: --init"), "{early:?}");
+    let create_with_option =
+        ["service", "create", "--detach", "--name", "options", "--init", "web:1"];
+    if release == "0.1.0" {
+        // These managers would ignore the option, and mistake an unknown RPC for a missing object.
+        cluster.bad(1, &["E0312"], &create_with_option);
         cluster.bad(1, &["E0312"], &["volume", "rm", "data"]);
-    } else {
-        assert_eq!(early.code, 0, "{early:?}");
+    }
+    let traffic = Traffic::start(&cluster, &everywhere, 80);
+    link(&programs, &["cluster-manager"], &new);
+    let is_previous_release = release == "0.3.0";
+    if !is_previous_release {
+        upgrade_managers_together(&cluster, &managers);
     }
 
     let (stop, done) = (AtomicBool::new(false), Mutex::new(Vec::new()));
@@ -100,28 +130,26 @@ fn is_upgraded(release: &str, lacks: &Lacks) {
             let (cluster, stop, done) = (&cluster, &stop, &done);
             scope.spawn(move || write(cluster, clusterctl, prefix, stop, done));
         }
-        let traffic = Traffic::start(&cluster, &everywhere, 80);
-        link(&programs, &["cluster-manager"], &new);
-        for manager in &managers {
-            restart(&cluster, manager, "cluster-manager");
-            settled(&cluster, NODES);
-            let create = || create_with_options(&cluster, manager, "options");
-            if managers.last() == Some(manager) {
-                // The leader learns of it with the next response.
-                until("all managers understand it", SOON, || match create() {
+        if is_previous_release {
+            upgrade_managers_one_by_one(&cluster, &managers);
+            // The leader learns the last version with that manager's next response.
+            until("all managers are upgraded", SOON, || {
+                match change_lease(&cluster, &managers[0]) {
                     ran if ran.code == 0 => Ok(()),
                     ran => Err(format!("{ran:?}")),
-                });
-            } else if lacks.options {
-                let ran = create();
-                assert!(ran.code == 1 && ran.stderr.contains("error[E0310]"), "{ran:?}");
-            }
+                }
+            });
         }
         assert_eq!(failures(&traffic.stop()), Vec::<String>::new(), "while managers were upgraded");
-        with_data.push(("managers", begins_with_volume(&cluster, "managers")));
+        cluster.good(&create_with_option);
+        // Workers of 0.1.0 cannot run tasks with new volumes.
+        if release != "0.1.0" {
+            with_data.push(("managers", begins_with_volume(&cluster, "managers")));
+        }
         link(&programs, &["cluster-worker", "cluster-shim"], &new);
         for (worker, address) in &workers {
-            let is_asked = |other: &IpAddr| !lacks.traffic || other != address;
+            // In 0.1.0 the worker itself serves the published ports, so they close while it restarts.
+            let is_asked = |other: &IpAddr| release != "0.1.0" || other != address;
             let asked: Vec<_> = everywhere.iter().copied().filter(is_asked).collect();
             let traffic = Traffic::start(&cluster, &asked, 80);
             restart(&cluster, worker, "cluster-worker");

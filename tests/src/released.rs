@@ -32,13 +32,16 @@ pub fn commit(version: &str) -> &'static str {
     found.unwrap_or_else(|| panic!("version {version} is not in `released::ALL`")).1
 }
 
+/// Returns the directory with the programs and the recorded data of a version. It may not exist.
+pub fn recording(version: &str) -> PathBuf {
+    let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/released");
+    std::env::var_os("CLUSTER_RELEASED").map_or_else(default, PathBuf::from).join(commit(version))
+}
+
 /// The folder with the programs of a version; `None`, and a note on stderr, if they are missing.
 pub fn programs(version: &str) -> Option<PathBuf> {
     let commit = commit(version);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let place = std::env::var_os("CLUSTER_RELEASED")
-        .map_or_else(|| root.join("../shared/released"), PathBuf::from);
-    let place = place.join(commit);
+    let place = recording(version);
     if place.join("clusterctl").exists() {
         return Some(place);
     }

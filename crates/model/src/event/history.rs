@@ -308,7 +308,7 @@ impl History {
 impl From<StoredHistory> for History {
     fn from(stored: StoredHistory) -> Self {
         let mut history = Self { stored: stored.clone(), ..Self::default() };
-        stored.events.iter().for_each(|(cursor, event)| history.note(*cursor, &**event));
+        stored.events.iter().for_each(|(cursor, event)| history.note(*cursor, event));
         history
     }
 }

@@ -13,6 +13,7 @@ const ACCEPTED: &[(&str, &str)] = &[
     ),
     ("a_cluster_of_0_2_0_is_upgraded_under_load", "nor are those of 0.2.0"),
     ("a_cluster_of_0_3_0_is_upgraded_under_load", "nor are those of 0.3.0"),
+    ("every_feature_of_0_3_0_survives_a_rolling_upgrade", "it needs the same programs"),
     ("a_clusterctl_of_0_2_0_changes_the_image_and_leaves_the_routes", "the same programs"),
     ("_keeps_its_meaning", "the same programs, of each release"),
     (
