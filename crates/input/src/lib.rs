@@ -3,6 +3,7 @@
 //! Lives here: what several of our crates must read in the same way. Never here: files, clocks,
 //! or anything that knows our other crates.
 
+pub mod duration;
 pub mod image_name;
 pub mod quote;
 pub mod text;
