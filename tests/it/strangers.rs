@@ -155,8 +155,8 @@ fn a_machine_whose_clock_is_off_cannot_join() {
         })
     };
     for (name, now_ms, says) in [
-        ("late", now_ms - two_hours, "minutes behind"),
-        ("early", now_ms + two_hours, "minutes ahead"),
+        ("late", now_ms - two_hours, "behind the manager"),
+        ("early", now_ms + two_hours, "ahead of the manager"),
     ] {
         let status = join(name, now_ms).expect_err("the clock is off");
         let code = status.metadata().get("cluster-error-code").map(|code| code.as_bytes().to_vec());

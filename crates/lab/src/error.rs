@@ -79,7 +79,13 @@ pub enum Error {
     NodeInit { node: String, reason: String },
 
     #[error("{node} was switched on, but its agent {how}: {why}")]
-    Ended { node: String, how: String, why: String },
+    Ended {
+        node: String,
+        how: String,
+        why: String,
+        /// The agent's exit code says that the node is no longer a member of the cluster.
+        is_removed: bool,
+    },
 
     #[error("{node} is still a member of the cluster, and its disk holds data: `{removal}` first")]
     StillMember { node: String, removal: String },
@@ -95,6 +101,12 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns the exit code of an agent that ended, as the node's init process recorded it in its exit file.
+    pub fn agent_exit_code(&self) -> Option<u8> {
+        let Self::Ended { how, .. } = self else { return None };
+        how.strip_prefix("exited with code ")?.parse().ok()
+    }
+
     pub(crate) fn file(doing: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::File { doing, path: path.into(), source }
     }

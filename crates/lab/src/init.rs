@@ -209,7 +209,7 @@ impl Agent<'_> {
                 continue;
             }
             let how = match status {
-                WaitStatus::Exited(_, code) => format!("exited with code {code}"),
+                WaitStatus::Exited(_, code) => exit_record(code),
                 WaitStatus::Signaled(_, signal, _) => format!("killed by {signal}"),
                 _ => continue,
             };
@@ -271,4 +271,9 @@ fn prepare_mounts(spec: &Spec) -> io::Result<()> {
     // As systemd does on every machine: what is mounted later appears in mount namespaces that were made before.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SHARED, none)?;
     Ok(())
+}
+
+/// Returns the content of the exit file for an agent that exited with `code`.
+pub(crate) fn exit_record(code: i32) -> String {
+    format!("exited with code {code}")
 }

@@ -59,10 +59,6 @@ pub use crate::role::Role;
 pub use crate::switch::Direction;
 pub use crate::wiring::{IpFamily, Wiring};
 
-/// The names of the hidden commands, as they follow `clusterctl lab`.
-pub const HIDDEN_COMMANDS: [&str; 5] =
-    ["__node-init", "__confine", "__enter", "__forward", "__relay"];
-
 /// Runs the hidden command `name` with `args`; returns the exit code of the process, or `None`
 /// when there is no such command. Call it before any runtime or thread is started.
 pub fn hidden_main(name: &str, args: &[String]) -> Option<i32> {

@@ -22,7 +22,7 @@ mod withdrawn;
 
 use std::time::{Duration, Instant};
 
-use cluster_daemon::{Backoff, Scope};
+use cluster_daemon::{Backoff, Outcome, Scope};
 use cluster_raft::Leadership;
 
 use crate::context::Context;
@@ -39,13 +39,14 @@ const QUICK_ELECTION: Duration = Duration::from_secs(1);
 /// Follows leadership for as long as the manager runs.
 /// After a recovery workers get more time to come back before any is taken for lost.
 pub async fn run(context: Context, scope: Scope, mut recovered: bool) {
-    scope.spawn_restarting("contact", backoff(), {
-        let context = context.clone();
-        move || {
-            let Context { raft, dispatch, wellbeing, .. } = context.clone();
-            async move { dispatch.contact.run(&raft, &dispatch.sessions, &wellbeing).await }
-        }
-    });
+    spawn_loop(
+        &scope,
+        "contact",
+        &context,
+        |Context { raft, dispatch, wellbeing, .. }| async move {
+            dispatch.contact.run(&raft, &dispatch.sessions, &wellbeing).await
+        },
+    );
     let mut leadership = context.raft.leadership();
     let mut present: Option<(Leadership, Scope)> = None;
     // When the last leader was missed first, until there is one again.
@@ -96,54 +97,18 @@ fn begin(
     if leadership.this_node_leads_and_caught_up {
         tracing::info!(term, "leading");
         let role = scope.child("leader");
-        role.spawn_restarting("events", backoff(), {
-            let context = context.clone();
-            move || events::run(context.clone(), term)
-        });
-        role.spawn_restarting("planning", backoff(), {
-            let context = context.clone();
-            move || planning::run(context.clone())
-        });
-        role.spawn_restarting("CA rotation", backoff(), {
-            let context = context.clone();
-            move || ca_rotation::run(context.clone())
-        });
-        role.spawn_restarting("certificates of routes", backoff(), {
-            let context = context.clone();
-            move || acme::run(context.clone())
-        });
-        role.spawn_restarting("liveness", backoff(), {
-            let context = context.clone();
-            move || liveness::run(context.clone(), since)
-        });
-        role.spawn_restarting("managers", backoff(), {
-            let context = context.clone();
-            move || replace::run(context.clone())
-        });
-        role.spawn_restarting("version", backoff(), {
-            let context = context.clone();
-            move || version::run(context.clone())
-        });
-        role.spawn_restarting("networks", backoff(), {
-            let context = context.clone();
-            move || networks::run(context.clone())
-        });
-        role.spawn_restarting("repository keys", backoff(), {
-            let context = context.clone();
-            move || repository_keys::run(context.clone())
-        });
-        role.spawn_restarting("scaling", backoff(), {
-            let context = context.clone();
-            move || scaling::run(context.clone())
-        });
-        role.spawn_restarting("transfers", backoff(), {
-            let context = context.clone();
-            move || transfers::run(context.clone())
-        });
-        role.spawn_restarting("withdrawn", backoff(), {
-            let context = context.clone();
-            move || withdrawn::run(context.clone())
-        });
+        spawn_loop(&role, "events", context, move |context| events::run(context, term));
+        spawn_loop(&role, "planning", context, planning::run);
+        spawn_loop(&role, "CA rotation", context, ca_rotation::run);
+        spawn_loop(&role, "certificates of routes", context, acme::run);
+        spawn_loop(&role, "liveness", context, move |context| liveness::run(context, since));
+        spawn_loop(&role, "managers", context, replace::run);
+        spawn_loop(&role, "version", context, version::run);
+        spawn_loop(&role, "networks", context, networks::run);
+        spawn_loop(&role, "repository keys", context, repository_keys::run);
+        spawn_loop(&role, "scaling", context, scaling::run);
+        spawn_loop(&role, "transfers", context, transfers::run);
+        spawn_loop(&role, "withdrawn", context, withdrawn::run);
         return Some(role);
     }
     let (leader, address) = leadership.leader.clone()?;
@@ -152,15 +117,22 @@ fn begin(
     }
     tracing::info!(term, leader = %leader, "following");
     let role = scope.child("follower");
-    role.spawn_restarting("report live nodes", backoff(), {
-        let context = context.clone();
-        move || report_live_nodes::run(context.clone(), address.clone())
+    spawn_loop(&role, "report live nodes", context, move |context| {
+        report_live_nodes::run(context, address.clone())
     });
     Some(role)
 }
 
-fn backoff() -> Backoff {
-    Backoff::new(Duration::from_millis(100), Duration::from_secs(2))
+/// Runs a loop in `scope`, and restarts it with a back-off when it fails.
+fn spawn_loop<F: Future<Output: Outcome> + Send + 'static>(
+    scope: &Scope,
+    name: &'static str,
+    context: &Context,
+    run: impl Fn(Context) -> F + Send + 'static,
+) {
+    let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+    let context = context.clone();
+    scope.spawn_restarting(name, backoff, move || run(context.clone()));
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 mod envelope;
 mod plan;
 mod reply;
-mod service;
+pub(crate) mod service;
 mod version;
 
 use std::collections::BTreeMap;

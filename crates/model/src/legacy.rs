@@ -17,4 +17,5 @@ pub(crate) mod node;
 pub(crate) mod ports;
 pub(crate) mod requirements;
 pub(crate) mod state;
+mod state_requirements;
 pub mod worker_specs;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
+use crate::legacy::messages::NoticeKind;
 use crate::scraping::WORKER_PORT;
 use crate::spec::{Resources, TaskSpec};
 use crate::version::ClusterVersion;
@@ -164,15 +165,9 @@ pub struct Encryption {
 }
 
 impl NodeDescription {
-    /// What a notice begins with that says why the node is not healthy.
-    pub const TROUBLE: &str = "unhealthy: ";
-    /// Prefix of the notice that reports a recent panic of one of the node's processes.
-    pub const PANIC: &str = "panic in ";
-
     /// Why the node is not healthy.
     pub fn trouble(&self) -> Option<&str> {
-        let mut told = self.notices.iter().filter_map(|notice| notice.strip_prefix(Self::TROUBLE));
-        told.next().filter(|_| !self.healthy)
+        NoticeKind::Unhealthy.find(&self.notices).filter(|_| !self.healthy)
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{NewVolume, ServiceChange};
+use crate::command::service::{NewVolume, ServiceChange};
 use crate::spec::ServiceSpec;
 
 /// Changes in the queue of a cluster. Those that were given up make room for new ones.

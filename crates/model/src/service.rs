@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::ServiceId;
 use crate::ingress::{Route, Routed, Scaling};
+use crate::legacy::messages;
 use crate::node::Node;
 use crate::spec::{Disconnect, Mode, PortSpec, ServiceSpec, TaskSpec, UpdatePolicy};
 
@@ -198,8 +199,7 @@ impl Service {
     pub fn automatic_rollback(&self) -> Option<(u64, &str)> {
         let is_automatic =
             |it: &&Rollout| it.kind == RolloutKind::Rollback && self.previous.is_none();
-        let prefix = Self::rollback_note(self.rollout.as_ref().filter(is_automatic)?.to, "");
-        self.events.iter().rev().find_map(|it| Some((it.at_ms, it.text.strip_prefix(&prefix)?)))
+        messages::automatic_rollback(self, self.rollout.as_ref().filter(is_automatic)?.to)
     }
 
     /// The entry in the history for an automatic rollback.

@@ -60,6 +60,12 @@ impl Absent for Extras {
 }
 
 impl Task {
+    /// Returns a key that sorts the tasks of a slot from old to new. The clocks of different leaders may disagree, so the log
+    /// index of the last change breaks ties.
+    pub fn creation_order(&self) -> (u64, u64, u64) {
+        (self.created_at_ms, self.version, self.id.0)
+    }
+
     /// The container may be running, or be about to: counts against its node's capacity.
     pub fn holds_resources(&self) -> bool {
         self.node.is_some() && !self.status.state.is_terminal()

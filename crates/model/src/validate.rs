@@ -77,7 +77,8 @@ fn shown(text: &str) -> String {
     short
 }
 
-/// A duration as people write it: the largest unit that divides it.
+/// Formats a duration in the largest unit that divides it. `apply` stores validation errors in the history of a service, so
+/// this must keep the form of 0.3.0 instead of using `cluster_input::duration`.
 fn span(ms: u64) -> String {
     let units = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     let fitting = units.iter().find(|(_, unit)| ms != 0 && ms.is_multiple_of(*unit));

@@ -363,3 +363,12 @@ impl Task {
 
 #[cfg(test)]
 mod tests;
+
+/// Identifies a part at the epoch that the proposer of a change observed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PartAt {
+    pub volume: String,
+    pub part: PartName,
+    pub epoch: u64,
+}

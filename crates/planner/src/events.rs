@@ -41,7 +41,7 @@ fn waits(state: &State, history: &History, now_ms: u64) -> impl Iterator<Item = 
         // A successor whose turn has not come waits for nothing but that.
         let is_due = task.desired == Desired::Running || task.status.details.message.is_some();
         // Nor is the pause between attempts a wait: the failure is the event.
-        if is_due && restart::waits_until(state, task, now_ms).is_none() {
+        if is_due && restart::delay::waits_until(state, task, now_ms).is_none() {
             let (tasks, first) = unplaced.entry(task.service).or_insert((0, task));
             *tasks += 1;
             *first = std::cmp::min_by_key(*first, task, |task| due_ms(task));

@@ -182,7 +182,7 @@ fn restarts(view: &State, task: &Task, now_ms: u64) -> String {
     if failed > 0 {
         text.push_str(&format!("; {failed} remembered failures in its slot"));
     }
-    let waits_until = restart::waits_until(view, task, now_ms);
+    let waits_until = restart::delay::waits_until(view, task, now_ms);
     if let Some(at_ms) = waits_until.filter(|_| task.desired == Desired::Ready) {
         text.push_str(&format!("; starts in {}", seconds(at_ms - now_ms)));
     } else if task.desired == Desired::Ready && task.status.state == Observed::Ready {

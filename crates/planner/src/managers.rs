@@ -5,6 +5,7 @@
 //! change needs a reachable majority before it, or it cannot be agreed on, and after it, or nothing
 //! more could.
 
+use cluster_input::duration;
 use cluster_model::NodeId;
 
 /// A manager that was silent for longer is unreachable: many heartbeats, and less than people wait.
@@ -62,16 +63,8 @@ pub fn may_fail(seats: &[Seat]) -> usize {
 }
 
 fn list(seats: &[&Seat]) -> String {
-    let one = |seat: &&Seat| format!("{} (for {})", seat.name, span(seat.silent_ms));
+    let one = |seat: &&Seat| format!("{} (for {})", seat.name, duration::rounded(seat.silent_ms));
     seats.iter().map(one).collect::<Vec<_>>().join(", ")
-}
-
-fn span(ms: u64) -> String {
-    match ms / 1000 {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
-    }
 }
 
 /// Whether a group of these voters could agree on anything now; else why not and what to do.
@@ -107,7 +100,7 @@ pub fn check(seats: &[Seat], change: Change) -> Result<(), String> {
     let after: Vec<&Seat> = match change {
         Change::Promote(_) if seat.voter => return Ok(()),
         Change::Promote(_) if !seat.is_heard() => {
-            let silent = span(seat.silent_ms);
+            let silent = duration::rounded(seat.silent_ms);
             return Err(format!("{name} is not heard (for {silent}): start it, then promote it"));
         }
         Change::Promote(_) if seat.lag > LAG_MAX => {
@@ -125,13 +118,9 @@ pub fn check(seats: &[Seat], change: Change) -> Result<(), String> {
             "{name} is the only voter; join another manager or promote a spare first"
         ));
     }
-    agrees(&after, &format!("without {name}")).map_err(|why| {
-        let why = match change {
-            Change::Promote(_) => why.replacen("without", "with", 1),
-            _ => why,
-        };
-        format!("{why}. Start them again, or demote or remove those first")
-    })
+    let preposition = if matches!(change, Change::Promote(_)) { "with" } else { "without" };
+    agrees(&after, &format!("{preposition} {name}"))
+        .map_err(|why| format!("{why}. Start them again, or demote or remove those first"))
 }
 
 /// Which dead voter gives its vote to which spare: the longest silent one to the spare that holds
@@ -151,7 +140,7 @@ pub fn replacement(seats: &[Seat], after_ms: u64) -> Replacement {
         let look_in_ms = silent.map(|seat| after_ms.saturating_sub(seat.silent_ms)).min();
         return Replacement::Nothing { look_in_ms };
     };
-    let dead_for = span(dead.silent_ms);
+    let dead_for = duration::rounded(dead.silent_ms);
     let spare = seats
         .iter()
         .filter(|seat| !seat.voter && seat.is_heard() && seat.lag <= LAG_MAX)

@@ -4,7 +4,7 @@
 
 use cluster_model::{Desired, Task};
 
-use crate::slots::{Slot, StageView, Steps, age};
+use crate::slots::{Slot, StageView, Steps};
 use crate::{global, rollout};
 
 /// Tasks kept per slot, the present one included.
@@ -58,7 +58,7 @@ fn surplus<'a>(view: &StageView<'a>, slot: &Slot<'a>, kept: usize) -> Vec<&'a Ta
         let decides = kept > 0 && tells(task);
         task.status.state.is_terminal() && task.desired > Desired::Running && !decides
     });
-    history.sort_unstable_by_key(|task| age(task));
+    history.sort_unstable_by_key(|task| task.creation_order());
     let surplus = history.len().saturating_sub(kept.saturating_sub(live.len()));
     history.truncate(surplus);
     history

@@ -14,13 +14,14 @@
 
 mod attempts;
 mod backoff;
+pub(crate) mod delay;
 
 use cluster_model::spec::RestartPolicy;
 use cluster_model::task::Moved;
-use cluster_model::{Desired, NewTask, Observed, Reason, State, Task};
+use cluster_model::{Desired, NewTask, Observed, Reason, Task};
 
-use crate::now::awaited;
-use crate::slots::{Slot, StageView, Steps, age};
+use self::delay::waits_until;
+use crate::slots::{Slot, StageView, Steps};
 use crate::{drain, rollout};
 
 pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
@@ -76,13 +77,6 @@ fn promote(view: &StageView<'_>, slot: &Slot<'_>, task: &Task, steps: &mut Steps
     } else if steps.take_room() {
         steps.set(task, Desired::Running, task.reason.clone());
     }
-}
-
-/// When the task may run at the earliest; none when it may already. A wait longer than any delay allows is none.
-pub(crate) fn waits_until(state: &State, task: &Task, now_ms: u64) -> Option<u64> {
-    let at_ms = Some(task.extras.not_before_ms).filter(|at_ms| *at_ms > now_ms)?;
-    let spec = state.service(task.service)?.task_spec(task.revision)?;
-    awaited(now_ms, at_ms, backoff::longest_ms(&spec.restart))
 }
 
 fn policy<'a>(view: &StageView<'a>, task: &Task) -> Option<&'a RestartPolicy> {
@@ -164,7 +158,7 @@ fn failed_in_place_of_server(slot: &Slot<'_>, last: &Task) -> bool {
         !task.is_wanted() && task.reason == Reason::Update && !has_ended_itself
     };
     last.status.state != Observed::Complete
-        && earlier.max_by_key(|task| age(task)).is_some_and(was_stopped)
+        && earlier.max_by_key(|task| task.creation_order()).is_some_and(was_stopped)
 }
 
 /// The task's own policy allows no more, but there is a newer revision that was not yet tried in
@@ -174,17 +168,4 @@ fn has_another_to_try(view: &StageView<'_>, slot: &Slot<'_>, last: &Task) -> boo
     last.revision != view.service.revision
         && last.revision != fresh
         && slot.exhausted().is_none_or(|spent| spent.revision != fresh)
-}
-
-/// Whether a task must not be given to a node yet: it would be prepared at once, fail again, and
-/// have no wait at all between attempts.
-pub(crate) fn holds_back(state: &State, task: &Task, now_ms: u64) -> bool {
-    task.desired == Desired::Ready
-        && task.reason == Reason::Restart
-        && waits_until(state, task, now_ms).is_some()
-        && state
-            .tasks_of_slot(task.service, task.slot)
-            .filter(|other| other.id != task.id && other.status.state.is_terminal())
-            .max_by_key(|other| age(other))
-            .is_some_and(|last| last.status.started_at_ms == 0)
 }

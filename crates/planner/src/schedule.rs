@@ -33,7 +33,8 @@ use cluster_model::{Change, NodeId, ServiceId, State, Task, TaskId, TaskSpec};
 use self::words::Explanation;
 use crate::budget::Budgets;
 use crate::draft::Draft;
-use crate::{Ids, Note, restart};
+use crate::restart::delay::holds_back;
+use crate::{Ids, Note};
 
 use candidate::Candidate;
 use classes::Classes;
@@ -131,7 +132,7 @@ pub(crate) fn plan(
 fn groups(state: &State, now_ms: u64) -> (Vec<&Task>, Vec<Group<'_>>) {
     let waiting = state.unassigned_tasks().filter(|task| task.fills_slot());
     let (held, waiting): (Vec<&Task>, Vec<&Task>) =
-        waiting.partition(|task| restart::holds_back(state, task, now_ms));
+        waiting.partition(|task| holds_back(state, task, now_ms));
     let mut oldest: BTreeMap<ServiceId, u64> = BTreeMap::new();
     let mut groups: BTreeMap<(ServiceId, u32), Vec<&Task>> = BTreeMap::new();
     // Tasks that were made together follow each other.

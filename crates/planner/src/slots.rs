@@ -183,7 +183,7 @@ impl<'a> Slot<'a> {
     pub fn ended_newcomer(&self) -> Option<&'a Task> {
         let holder = self.holder()?.id;
         let newcomers = self.ended().filter(|task| task.extras.beside == Some(holder));
-        newcomers.max_by_key(|task| age(task)).filter(|_| self.newcomer().is_none())
+        newcomers.max_by_key(|task| task.creation_order()).filter(|_| self.newcomer().is_none())
     }
 
     /// When both of two ended, the slot is what the first of them made it.
@@ -191,7 +191,7 @@ impl<'a> Slot<'a> {
         self.holder().or_else(|| {
             let beside_ended =
                 |task: &Task| self.ended().any(|other| task.extras.beside == Some(other.id));
-            self.ended().filter(|task| !beside_ended(task)).max_by_key(|task| age(task))
+            self.ended().filter(|task| !beside_ended(task)).max_by_key(|task| task.creation_order())
         })
     }
 
@@ -219,14 +219,8 @@ impl<'a> Slot<'a> {
     }
 
     pub fn newest(&self) -> Option<&'a Task> {
-        self.tasks().max_by_key(|task| age(task))
+        self.tasks().max_by_key(|task| task.creation_order())
     }
-}
-
-/// Orders the tasks of a slot from old to new. Times of different leaders may disagree, so the
-/// log index of the last change settles ties.
-pub(crate) fn age(task: &Task) -> (u64, u64, u64) {
-    (task.created_at_ms, task.version, task.id.0)
 }
 
 /// The scheduler looked and found no node.

@@ -16,7 +16,6 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::members::MembersError;
 use super::node::{Inner, RaftNode};
 use super::propose::Failure;
 use super::types::{Metrics, Node, Raft, Types};
@@ -48,6 +47,33 @@ pub(super) async fn finish_changes(raft: Raft, node: Weak<Inner>) {
             tokio::time::sleep(PAUSE).await;
         } else if metrics.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+/// A failed change of the Raft membership.
+#[derive(Debug, thiserror::Error)]
+pub enum MembersError {
+    /// The membership is unchanged.
+    #[error("the managers were not changed: {reason}")]
+    NotDone {
+        /// The cause of the failure.
+        reason: String,
+    },
+    /// The change may have been committed. It is safe to retry.
+    #[error("it is unknown whether the managers were changed: {reason}")]
+    Unknown {
+        /// The reason why the outcome is unknown.
+        reason: String,
+    },
+}
+
+impl From<Failure> for MembersError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::NotLeader(_) => Self::NotDone { reason: "no manager leads".into() },
+            Failure::NotDone(reason) | Failure::NotUnderstood(reason) => Self::NotDone { reason },
+            Failure::Unknown(reason) => Self::Unknown { reason },
         }
     }
 }

@@ -11,7 +11,7 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
-use super::joint::{PAUSE, busy, change_failure};
+use super::joint::{MembersError, PAUSE, busy, change_failure};
 use super::node::RaftNode;
 use super::propose::{Failure, call_failure};
 use super::types::Node;
@@ -27,33 +27,6 @@ pub struct Member {
     pub voter: bool,
     /// Last log index it is known to hold; only the leader knows, and of itself always.
     pub matched: Option<u64>,
-}
-
-/// Why the managers were not changed.
-#[derive(Debug, thiserror::Error)]
-pub enum MembersError {
-    /// Nothing was done.
-    #[error("the managers were not changed: {reason}")]
-    NotDone {
-        /// What stood in the way.
-        reason: String,
-    },
-    /// It may have been done; safe to repeat.
-    #[error("it is unknown whether the managers were changed: {reason}")]
-    Unknown {
-        /// Why there is no answer.
-        reason: String,
-    },
-}
-
-impl From<Failure> for MembersError {
-    fn from(failure: Failure) -> Self {
-        match failure {
-            Failure::NotLeader(_) => Self::NotDone { reason: "no manager leads".into() },
-            Failure::NotDone(reason) | Failure::NotUnderstood(reason) => Self::NotDone { reason },
-            Failure::Unknown(reason) => Self::Unknown { reason },
-        }
-    }
 }
 
 impl RaftNode {

@@ -16,7 +16,6 @@ use cluster_daemon::lock;
 use cluster_daemon::metrics::Registry;
 use cluster_model::{Command, NodeId};
 use cluster_pb::raft::v1::raft_client::RaftClient;
-use cluster_pb::raft::v1::raft_server::RaftServer;
 use futures::future::BoxFuture;
 use nix::fcntl::{Flock, FlockArg};
 use openraft::async_runtime::WatchReceiver as _;
@@ -34,13 +33,12 @@ use super::log::{self, Log, LogThread, Owner};
 use super::machine::{Machine, Published, View};
 use super::network::Network;
 use super::peer_versions::PeerVersions;
-use super::peers::{Connector, ConnectorError, Lane, MESSAGE_LIMIT, Peers};
+use super::peers::{Connector, ConnectorError, Lane, Peers};
 use super::propose::{Applied, Failure, ProposeError};
 use super::read::{self, Reader};
 use super::recall::{self, Recall};
 use super::recent::Recent;
 use super::saving::{save_what_failed, save_what_is_long};
-use super::service::RaftService;
 use super::snapshot::SnapshotStore;
 use super::storage::LogStore;
 use super::types::{Node, Raft};
@@ -299,11 +297,10 @@ impl RaftNode {
             .map_err(BootstrapError::FirstCommand)
     }
 
-    /// The gRPC service for the other managers.
-    pub fn service(&self) -> RaftServer<RaftService> {
-        RaftServer::new(RaftService::new(self.clone()))
-            .max_decoding_message_size(MESSAGE_LIMIT)
-            .max_encoding_message_size(MESSAGE_LIMIT)
+    /// Waits until this manager learns that its log was rolled back, and returns the explanation. Such a manager has not
+    /// taken part in consensus since its start, and must never take part again.
+    pub async fn went_back(&self) -> String {
+        self.recall().went_back().await
     }
 
     /// The threads of consensus, if it has its own: what other managers ask is served there.

@@ -33,7 +33,6 @@ use super::codec::{self, CodecError};
 use super::disk::Disk;
 use super::error::StorageError;
 use super::log::{Log, Position};
-use super::node::RaftNode;
 use super::peers::{Lane, Peers};
 use super::snapshot::SnapshotStore;
 use super::types::{self, Raft};
@@ -178,7 +177,7 @@ impl Recall {
     }
 
     /// Waits until this manager knows that its log went back; why, for people.
-    async fn went_back(&self) -> String {
+    pub(super) async fn went_back(&self) -> String {
         let mut standing = self.0.standing.subscribe();
         loop {
             if let RecallState::WentBack(reason) = &*standing.borrow_and_update() {
@@ -330,14 +329,6 @@ fn complaint(own: LogPosition, heard: LogPosition) -> String {
         say(heard),
         say(own)
     )
-}
-
-impl RaftNode {
-    /// Waits until this manager learns that its log went back in time; why, for people. It takes no part
-    /// from its start on then, and must never again.
-    pub async fn went_back(&self) -> String {
-        self.recall().went_back().await
-    }
 }
 
 #[cfg(test)]

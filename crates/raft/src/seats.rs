@@ -9,8 +9,9 @@ use cluster_model::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{ChangeMembers, Instant as _};
 
+use super::joint::MembersError;
 use super::leadership::caught_up;
-use super::members::{Member, MembersError};
+use super::members::Member;
 use super::node::RaftNode;
 use super::types::Metrics;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use cluster_model::NodeId;
 use cluster_pb::raft::v1 as pb;
+use cluster_pb::raft::v1::raft_server::RaftServer;
 use futures::{Stream, StreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use tonic::{Request, Response, Status, Streaming};
@@ -17,6 +18,7 @@ use super::candidacy::Candidacy;
 use super::codec::{self, CodecError};
 use super::error::StorageError;
 use super::node::RaftNode;
+use super::peers::MESSAGE_LIMIT;
 use super::propose::Failure;
 use super::types::{Snapshot, SnapshotMeta, Types, Vote};
 
@@ -31,11 +33,16 @@ pub struct RaftService {
     said: Arc<AtomicBool>,
 }
 
-impl RaftService {
-    pub(crate) fn new(node: RaftNode) -> Self {
-        Self { node, said: Arc::default() }
+impl RaftNode {
+    /// Returns the gRPC service for the other managers.
+    pub fn service(&self) -> RaftServer<RaftService> {
+        RaftServer::new(RaftService { node: self.clone(), said: Arc::default() })
+            .max_decoding_message_size(MESSAGE_LIMIT)
+            .max_encoding_message_size(MESSAGE_LIMIT)
     }
+}
 
+impl RaftService {
     /// An address may have changed hands; what is meant for another manager is refused.
     fn check_target(&self, to: u64) -> Result<(), Status> {
         check_target(self.node.id(), to)

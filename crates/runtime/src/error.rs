@@ -2,22 +2,11 @@
 
 use std::path::PathBuf;
 
+use crate::legacy::RefusalKind;
 use crate::spec::{ContainerId, InvalidSpec};
 
 /// Result of a runtime call.
 pub type Result<T> = std::result::Result<T, Error>;
-
-/// What a refusal says of a command that is not there.
-pub(crate) const NOT_IN_IMAGE: &str = "is not in the image, or not in its PATH";
-/// What it says of one that is there in vain.
-pub(crate) const NOT_EXECUTABLE: &str = "may not be executed by the container's user";
-
-/// What it says of a script of another system.
-pub(crate) const WINDOWS_LINES: &str = "has Windows line endings";
-/// What it says of what a program needs to run.
-pub(crate) const INTERPRETER_MISSING: &str = "which is not in the image";
-/// What it says of a program that insists on more than the container has.
-pub(crate) const CAPABILITY_MISSING: &str = "needs the capability";
 
 /// A failed runtime call. Only [`Error::is_permanent`] failures make a retry pointless.
 #[derive(Debug, thiserror::Error)]
@@ -110,25 +99,21 @@ impl Error {
     /// What a shell would answer to a command that did not run: 127 if it is not there, 126 for
     /// whatever else it was refused for. None when the container or the node is to blame.
     pub fn shell_code(&self) -> Option<u8> {
-        let Self::Refused { reason, .. } = self else { return None };
-        // The second is runc's.
-        let missing = [NOT_IN_IMAGE, "executable file not found", "no such file or directory"];
-        Some(if missing.iter().any(|text| reason.contains(text)) { 127 } else { 126 })
+        self.refusal_kind().map(|kind| if kind.is_not_found { 127 } else { 126 })
     }
 
     /// The container has no such command, or its user may not execute it: no fault of the node.
     pub fn blames_command(&self) -> bool {
-        let Self::Refused { reason, .. } = self else { return false };
-        let texts = [
-            NOT_IN_IMAGE,
-            NOT_EXECUTABLE,
-            WINDOWS_LINES,
-            INTERPRETER_MISSING,
-            CAPABILITY_MISSING,
-            // runc's words for the same.
-            "executable file not found",
-            ": permission denied",
-        ];
-        texts.iter().any(|text| reason.contains(text))
+        self.refusal_kind().is_some_and(|kind| kind.blames_command)
+    }
+
+    /// Whether the shim refused the call because a disk is full.
+    pub fn is_refused_for_full_disk(&self) -> bool {
+        self.refusal_kind().is_some_and(|kind| kind.is_disk_full)
+    }
+
+    fn refusal_kind(&self) -> Option<RefusalKind> {
+        let Self::Refused { reason, .. } = self else { return None };
+        Some(RefusalKind::from_reason(reason))
     }
 }

@@ -17,6 +17,7 @@ pub mod embedded;
 pub mod error;
 pub mod exec;
 pub mod lease;
+mod legacy;
 pub mod logs;
 pub mod observe;
 mod process;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::Lab;
 use crate::daemons::manager_address;
 use crate::error::{Error, Result};
+use crate::init::exit_record;
 use crate::ready;
 use crate::role::Role;
 use crate::state::{Node, State};
@@ -13,6 +14,8 @@ use crate::state::{Node, State};
 /// Between questions; each costs a process and a handshake.
 const ASK_PAUSE: Duration = Duration::from_millis(50);
 const CONNECT_WITHIN: Duration = Duration::from_millis(500);
+/// The exit code of a manager or worker that is no longer a member of its cluster.
+const REMOVED_EXIT_CODE: i32 = 4;
 
 /// What became of nodes that were switched on.
 #[derive(Debug, Default)]
@@ -36,7 +39,11 @@ impl Lab {
                     // The last thing that programs of ours say is why they end.
                     let last = self.folder.log_end(&name, 1);
                     let why = last.strip_prefix("error: ").unwrap_or(&last).to_owned();
-                    settled.ended.push(Error::Ended { node: name, how, why });
+                    // A manager that first learns of its removal shuts down in order, with code 0.
+                    let is_manager = matches!(state.node(&name)?.role, Role::Manager);
+                    let is_removed = how == exit_record(REMOVED_EXIT_CODE)
+                        || (is_manager && how == exit_record(0));
+                    settled.ended.push(Error::Ended { node: name, how, why, is_removed });
                 } else if !self.works(&state, state.node(&name)?)? {
                     waiting.push(name);
                 }

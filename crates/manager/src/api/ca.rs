@@ -4,6 +4,7 @@ use cluster_daemon::{chain, date_ms};
 use cluster_identity::{
     CaDigest, JoinSecret, JoinToken, Leaf, Role, SecretPem, Subject, id_of_joiner, now_unix,
 };
+use cluster_input::duration;
 use cluster_model::{CaPhase, Cluster, Command, NodeId, Secure, validate};
 use cluster_pb::ca::v1::ca_server::Ca as CaRpc;
 use cluster_pb::ca::v1::{
@@ -162,10 +163,12 @@ async fn recover(context: &Context, request: RecoverRequest) -> Result<RenewResp
 
 async fn join(context: &Context, request: JoinRequest) -> Result<JoinResponse, Failure> {
     validate::name("name", &request.name)?;
-    let role: Role =
-        request.role.parse().ok().filter(|role| *role != Role::Admin).ok_or_else(|| {
-            Failure::new(Code::InvalidField, "field `role`: use worker or manager")
-        })?;
+    let role: Role = request
+        .role
+        .parse()
+        .ok()
+        .filter(|role| *role != Role::Admin)
+        .ok_or_else(|| Failure::invalid_field("role", "use worker or manager"))?;
     let view = context.read(false).await?;
     let cluster = lookup::cluster(&view.state)?;
     check_token(cluster, role, &request.token)?;
@@ -239,14 +242,8 @@ fn check_clock(theirs_ms: u64, validity_s: u64) -> Result<(), Failure> {
     if theirs_ms == 0 || off_ms <= CLOCK_SKEW_MAX_MS.min(life_ms) {
         return Ok(());
     }
-    let (off, direction) = (span(off_ms / 1000), if is_ahead { "ahead of" } else { "behind" });
+    let (off, direction) =
+        (duration::exact(off_ms / 1000 * 1000), if is_ahead { "ahead of" } else { "behind" });
     let message = format!("the joining machine's clock is {off} {direction} the manager's");
     Err(Failure::new(Code::ClockOff, message))
-}
-
-fn span(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} seconds"),
-        _ => format!("{} minutes", seconds / 60),
-    }
 }

@@ -62,9 +62,10 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::CollectLogsRequest>,
     ) -> Result<Response<Self::CollectLogsStream>, Status> {
-        let missing = || Failure::new(Code::InvalidField, "field `request`: is missing");
+        let missing = || Failure::invalid_field("request", "is missing");
         let pb::CollectLogsRequest { request, newer_request, kept_task_ids, .. } =
             request.into_inner();
+        // Managers of 0.3.0 send some requests as `newer_request`.
         let request = request.or(newer_request).ok_or_else(missing)?;
         // A silent keeper must not delay the others, so their lines are merged as if they were followed.
         let (lines, gathered) = LogSources::new(request.follow || !kept_task_ids.is_empty());
@@ -74,7 +75,7 @@ impl Peer for PeerService {
             logs.collect_kept(&tasks, &request, &lines);
             return Ok(Response::new(Box::pin(outgoing(calls, gathered))));
         }
-        let unknown = |_| Failure::new(Code::InvalidField, "field `request.service`: is not an id");
+        let unknown = |_| Failure::invalid_field("request.service", "is not an id");
         let wanted = match request.task.as_str() {
             _ if !request.route.is_empty() => LogSubject::Route,
             _ if !request.stack.is_empty() => LogSubject::Stack(request.stack.clone()),
@@ -93,7 +94,7 @@ impl Peer for PeerService {
         request: Request<pb::AskImagesRequest>,
     ) -> Result<Response<pb::AskImagesResponse>, Status> {
         let pb::AskImagesRequest { request, node_ids, patience_ms } = request.into_inner();
-        let not_an_id = |_| Failure::new(Code::InvalidField, "field `node_ids`: is not an id");
+        let not_an_id = |_| Failure::invalid_field("node_ids", "is not an id");
         let nodes = node_ids.iter().map(|id| id.parse::<NodeId>().map_err(not_an_id));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
         let patience = Duration::from_millis(patience_ms);
@@ -131,7 +132,7 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::ExecStream>, Status> {
         let mut user = request.into_inner();
         let start = exec::first(&mut user).await?;
-        let not_an_id = |_| Failure::new(Code::InvalidField, "field `start.target`: is not an id");
+        let not_an_id = |_| Failure::invalid_field("start.target", "is not an id");
         let task: TaskId = start.target.parse().map_err(not_an_id)?;
         let place = self.context.dispatch.execs.place()?;
         let state = self.context.raft.view().state;
@@ -155,7 +156,7 @@ impl Peer for PeerService {
         let id: NodeId = request
             .node_id
             .parse()
-            .map_err(|_| Failure::new(Code::InvalidField, "field `node_id`: is not an id"))?;
+            .map_err(|_| Failure::invalid_field("node_id", "is not an id"))?;
         if caller != id {
             return Err(Failure::new(Code::WrongRole, "a manager may only join as itself").into());
         }

@@ -59,9 +59,7 @@ pub fn sign_for(
     let ca = Ca::from_pem(&cluster.ca_certificate, &key).map_err(|error| internal(&error))?;
     let validity = Duration::from_secs(validity_s);
     let signed = ca.sign_for(csr, subject, user, now_unix(), validity);
-    let mut signed = signed.map_err(|error| {
-        Failure::new(Code::InvalidField, format!("field `csr`: {}", chain(&error)))
-    })?;
+    let mut signed = signed.map_err(|error| Failure::invalid_field("csr", chain(&error)))?;
     if let Some(rotation) = state.rotation().filter(|known| known.phase == CaPhase::Reissue) {
         signed.push_str(&rotation.cross_certificate);
         signed.push_str(&rotation.old_certificate);

@@ -124,9 +124,6 @@ impl ExecRequests {
             match answer {
                 Ok(line) => return Ok(line),
                 Err(None) => {}
-                Err(Some(failure)) if failure.code == Code::NotFound => {
-                    silent.push(format!("manager {manager} is of an older release"));
-                }
                 Err(Some(failure)) if failure.code == Code::NoLeader => {
                     silent.push(format!("manager {manager} did not answer"));
                 }

@@ -120,8 +120,9 @@ async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Fail
     let refuse = |what: &str| Failure::new(Code::InvalidField, what);
     match first {
         Ok(Ok(Some(pb::WorkerMessage { item: Some(In::Hello(hello)) }))) => {
-            let description =
-                hello.description.ok_or_else(|| refuse("field `hello.description`: is missing"))?;
+            let description = hello
+                .description
+                .ok_or_else(|| Failure::invalid_field("hello.description", "is missing"))?;
             let mut description = object::description_from_pb(description)?;
             let encryption = hello.encryption.map(|given| {
                 let pb::Encryption { public_key, by_kernel } = given;
@@ -131,8 +132,9 @@ async fn hello(inbound: &mut Streaming<pb::WorkerMessage>) -> Result<Hello, Fail
             let is_key =
                 |text: &str| text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
             if encryption.as_ref().is_some_and(|given| !is_key(&given.public_key)) {
-                return Err(refuse(
-                    "field `hello.encryption.public_key`: is not 64 hexadecimal digits",
+                return Err(Failure::invalid_field(
+                    "hello.encryption.public_key",
+                    "is not 64 hexadecimal digits",
                 ));
             }
             let metrics_port = hello.metrics_port.and_then(|port| port.try_into().ok());

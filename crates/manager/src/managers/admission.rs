@@ -36,8 +36,8 @@ pub async fn admit(context: &Context, newcomer: Newcomer) -> Result<(), Failure>
     let Newcomer { id, name, address, spare } = newcomer;
     cluster_model::validate::name("name", &name)?;
     if address.parse::<std::net::SocketAddr>().is_err() {
-        let message = "field `address`: is not an IP address and port";
-        return Err(Failure::new(Code::InvalidField, message));
+        let problem = "is not an IP address and port";
+        return Err(Failure::invalid_field("address", problem));
     }
     let view = context.read(false).await?;
     if view.state.is_revoked(id) {
@@ -97,10 +97,10 @@ async fn check_place(
     if id == context.node_id && client.dial(from, ANSWER).await.is_err() {
         return Ok(());
     }
-    let message = format!(
-        "field `address`: the manager does not answer there ({}), so the others go on using {from}; give it the \
+    let problem = format!(
+        "the manager does not answer there ({}), so the others go on using {from}; give it the \
          address at which they reach it (--advertise, CLUSTER_MANAGER_ADVERTISE)",
         chain(&error)
     );
-    Err(Failure::new(Code::InvalidField, message))
+    Err(Failure::invalid_field("address", problem))
 }

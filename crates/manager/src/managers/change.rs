@@ -69,8 +69,8 @@ fn parse(text: &str, id: NodeId) -> Result<Change, Failure> {
         "demote" => Ok(Change::Demote(id)),
         "remove" => Ok(Change::Remove(id)),
         _ => {
-            let message = "field `change`: use promote, demote or remove";
-            Err(Failure::new(Code::InvalidField, message))
+            let problem = "use promote, demote or remove";
+            Err(Failure::invalid_field("change", problem))
         }
     }
 }

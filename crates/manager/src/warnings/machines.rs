@@ -1,7 +1,8 @@
 //! Warnings about individual managers and workers.
 
 use cluster_model::alerts::{Warning, WarningKind as Kind};
-use cluster_model::{Availability, Node, NodeDescription, NodeState, State};
+use cluster_model::legacy::messages::NoticeKind;
+use cluster_model::{Availability, Node, NodeState, State};
 use cluster_pb::control::v1::ManagerStatus;
 use cluster_pb::dispatcher::v1::Usage;
 
@@ -75,8 +76,7 @@ pub(super) fn of_worker(state: &State, node: &Node, usage: Option<&Usage>) -> Ve
         return kinds.filter_map(|kind| last_known(state, kind, name)).collect();
     }
     let unhealthy = node.description.trouble().filter(|_| !is_drained);
-    let mut notices = node.description.notices.iter();
-    let panic = notices.find_map(|notice| notice.strip_prefix(NodeDescription::PANIC));
+    let panic = NoticeKind::Panic.find(&node.description.notices);
     let certificate = Kind::NodeCertificateNotRenewed;
     let found = [
         unhealthy.map(|why| {

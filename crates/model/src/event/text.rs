@@ -3,6 +3,7 @@
 use std::fmt;
 
 use super::{Event, Happened, Kind, Repeats};
+use crate::legacy::messages;
 use crate::node::Availability;
 use crate::service::{JobOutcome, RolloutKind, RolloutState};
 use crate::task::Moved;
@@ -89,7 +90,7 @@ impl Event {
             Happened::RolledBack { to } => self.done("rolled back", &format!(" to revision {to}")),
             Happened::Availability { .. } => self.done(self.happened.action(), ""),
             Happened::Rollout { kind, state, to, why } => {
-                let why = why.replace("a user", self.who());
+                let why = messages::with_user(why, self.who());
                 format!("{name}: {}: {why}", rollout(*kind, *state, *to))
             }
             Happened::JobEnded { outcome } => match outcome {

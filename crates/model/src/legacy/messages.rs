@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use crate::node::NodeDescription;
+use crate::service::Service;
 use crate::task::{ClosedPorts, Conditions, FailureReason, PendingReason, StatusReason, Task};
 
 const UNHEALTHY: &str = "unhealthy";
@@ -65,6 +67,56 @@ pub fn pending_reason(message: &str) -> PendingReason {
 /// Returns the text of an unhealthy task without its label, as events have recorded it since 0.3.0.
 pub(crate) fn without_unhealthy_label(text: &str) -> &str {
     text.strip_prefix(UNHEALTHY).unwrap_or(text).trim_start_matches([':', ' '])
+}
+
+/// The kind of a node's notice. The stored state and the API have only the text, whose prefix encodes the kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoticeKind {
+    /// Explains why the node is unhealthy.
+    Unhealthy,
+    /// Reports a recent panic of one of the node's processes.
+    Panic,
+}
+
+impl NodeDescription {
+    /// The prefix of a [`NoticeKind::Unhealthy`] notice.
+    pub const TROUBLE: &str = "unhealthy: ";
+    /// The prefix of a [`NoticeKind::Panic`] notice.
+    pub const PANIC: &str = "panic in ";
+}
+
+impl NoticeKind {
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Unhealthy => NodeDescription::TROUBLE,
+            Self::Panic => NodeDescription::PANIC,
+        }
+    }
+
+    /// Returns a notice of this kind.
+    pub fn notice(self, detail: &str) -> String {
+        format!("{}{detail}", self.prefix())
+    }
+
+    /// Returns the detail of the first notice of this kind.
+    pub fn find(self, notices: &[String]) -> Option<&str> {
+        notices.iter().find_map(|notice| notice.strip_prefix(self.prefix()))
+    }
+
+    pub fn remove(self, notices: &mut Vec<String>) {
+        notices.retain(|notice| !notice.starts_with(self.prefix()));
+    }
+}
+
+/// Returns the time and the cause of the last automatic rollback to `revision`. Only the service's history records them.
+pub(crate) fn automatic_rollback(service: &Service, revision: u32) -> Option<(u64, &str)> {
+    let prefix = Service::rollback_note(revision, "");
+    service.events.iter().rev().find_map(|it| Some((it.at_ms, it.text.strip_prefix(&prefix)?)))
+}
+
+/// Inserts the user's name into the stored message of a rollout, which does not name the user.
+pub(crate) fn with_user(message: &str, user: &str) -> String {
+    message.replace("a user", user)
 }
 
 /// Fills in the conditions of a task that was read from an old snapshot.

@@ -14,7 +14,7 @@ use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::json::EmbeddedJson;
-use super::{messages, requirements};
+use super::{messages, state_requirements};
 use crate::cluster::Cluster;
 use crate::event::{Cursor, Event, StoredHistory};
 use crate::id::{NodeId, ServiceId};
@@ -159,7 +159,7 @@ fn unless_empty<T: Default + PartialEq>(group: T) -> Option<T> {
 
 /// Returns the format number and the layout of a state, or `None` if 0.3.0 cannot read all of it.
 pub(crate) fn downgrade(state: &State) -> Option<(u8, Format1)> {
-    if requirements::state_needs_0_4(state) {
+    if state_requirements::state_needs_0_4(state) {
         return None;
     }
     let mut tables = state.tables.clone();
@@ -205,7 +205,7 @@ pub(crate) fn downgrade(state: &State) -> Option<(u8, Format1)> {
         version,
         next: format6,
     });
-    let needs_0_3 = format5.is_some() || requirements::specs_need_0_3(state);
+    let needs_0_3 = format5.is_some() || state_requirements::specs_need_0_3(state);
     let format4 = (has_had_volumes || format5.is_some()).then(|| Format4 {
         volumes: json_rows(&mut tables.volumes),
         discards: rows(&mut tables.discards),

@@ -5,8 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Outcome;
-use super::change::PartAt;
+use super::{Outcome, PartAt};
 use crate::id::{NodeId, TaskId};
 use crate::is_default;
 

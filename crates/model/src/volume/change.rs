@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+pub use super::PartAt;
 use super::backups::{Backup, Run};
 use super::copies::{Cause, CopyState};
 use super::moving::Source;
@@ -62,15 +63,6 @@ pub enum DataChange {
     PromoteReplacements { parts: Vec<PartAt>, node: NodeId },
     /// As [`DataChange::RollBack`], and the parts on each node form a [`super::restoring::RestoreSet`].
     RollBackSets { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAt, u64)>, ticket: u64 },
-}
-
-/// A part as its proposer saw it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PartAt {
-    pub volume: String,
-    pub part: PartName,
-    pub epoch: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

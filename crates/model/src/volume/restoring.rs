@@ -4,9 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::change::PartAt;
 use super::protection::Form;
-use super::{Outcome, PartCopy, PartName};
+use super::{Outcome, PartAt, PartCopy, PartName};
 use crate::id::{NodeId, ServiceId};
 use crate::is_default;
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster_input::duration;
 use cluster_model::State;
 use cluster_model::alerts::{Warning, WarningKind};
 use cluster_model::ingress::Route;
@@ -9,7 +10,7 @@ use cluster_model::ingress::certificates::Certificate;
 
 use super::due::{Issuer, Obstacle, is_due, is_staging, issuer};
 use super::serving_nodes;
-use super::waits::{self, DAY_MS, HOUR_MS, MINUTE_MS};
+use super::waits::{self, DAY_MS};
 
 /// A certificate of years is not worth a warning for a third of them.
 const WARNED_MAX_MS: u64 = 30 * DAY_MS;
@@ -73,14 +74,17 @@ fn order_problem(state: &State, host: &str, now_ms: u64) -> Option<String> {
     }
     let issuance = state.certificates().issuance(host)?;
     if let Some(dns) = &issuance.dns {
-        let wait = span(waits::next_look_up_ms(dns.since_ms, now_ms) - now_ms);
+        let wait_ms = waits::next_look_up_ms(dns.since_ms, now_ms) - now_ms;
+        let wait = duration::rounded(wait_ms.next_multiple_of(1000));
         return Some(format!("{}; next look-up in {wait}", dns.problem));
     }
     let settings = waits::digest(&state.ingress_settings().acme);
     let problem = &issuance.failure.as_ref().filter(|it| it.settings == settings)?.problem;
     Some(match waits::retry_at_ms(issuance, settings, now_ms).saturating_sub(now_ms) {
         0 => format!("{problem}; trying again"),
-        wait_ms => format!("{problem}; next try in {}", span(wait_ms)),
+        wait_ms => {
+            format!("{problem}; next try in {}", duration::rounded(wait_ms.next_multiple_of(1000)))
+        }
     })
 }
 
@@ -173,16 +177,7 @@ fn ends_soon(certificate: &Certificate, now_ms: u64) -> bool {
 
 fn end(certificate: &Certificate, now_ms: u64) -> String {
     match certificate.not_after_ms.checked_sub(now_ms) {
-        Some(left_ms) => format!("expires in {}", span(left_ms)),
-        None => format!("expired {} ago", span(now_ms - certificate.not_after_ms)),
-    }
-}
-
-fn span(ms: u64) -> String {
-    match ms {
-        _ if ms >= 2 * DAY_MS => format!("{} days", ms / DAY_MS),
-        _ if ms >= 2 * HOUR_MS => format!("{} h", ms / HOUR_MS),
-        _ if ms >= 2 * MINUTE_MS => format!("{} min", ms / MINUTE_MS),
-        _ => format!("{} s", ms.div_ceil(1000)),
+        Some(left_ms) => format!("expires in {}", duration::rounded(left_ms)),
+        None => format!("expired {} ago", duration::rounded(now_ms - certificate.not_after_ms)),
     }
 }

@@ -49,12 +49,14 @@ impl Finding {
 
     /// The text follows the service's name.
     pub fn of_service(kind: Kind, service: &Service, text: &str) -> Self {
+        Self::of_service_verbatim(kind, service, &format!("{} {text}", service.spec.name))
+    }
+
+    /// Like [`Self::of_service`], for a text that already begins with the service's name.
+    pub fn of_service_verbatim(kind: Kind, service: &Service, text: &str) -> Self {
         let name = &service.spec.name;
         let more = format!("clusterctl explain {name}");
-        Self {
-            services: vec![name.clone()],
-            ..Self::new(kind, name, &format!("{name} {text}"), more)
-        }
+        Self { services: vec![name.clone()], ..Self::new(kind, name, text, more) }
     }
 }
 

@@ -53,11 +53,7 @@ fn failed_and_gone(look: Look<'_>, service: &Service) -> Option<Finding> {
     let Some(last) = last else {
         // Its event is forgotten after a day.
         let open = look.open(Kind::JobFailed, name)?;
-        return Some(Finding::of_service(
-            Kind::JobFailed,
-            service,
-            open.text.strip_prefix(name)?.trim(),
-        ));
+        return Some(Finding::of_service_verbatim(Kind::JobFailed, service, &open.text));
     };
     let has_failed = last.happened != Happened::JobEnded { outcome: JobOutcome::Succeeded };
     let text = format!("failed: its launch {} is not kept", last.name);

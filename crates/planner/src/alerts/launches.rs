@@ -23,7 +23,7 @@ pub(super) struct Memory {
 struct Missed {
     /// A success from this moment on resolves it.
     at_ms: u64,
-    /// The text that follows the job's name.
+    /// The alert's text, which begins with the job's name.
     text: String,
 }
 
@@ -34,7 +34,7 @@ impl Memory {
         if !std::mem::replace(&mut self.is_initialized, true) {
             self.missed = look.open(Kind::JobFailed, name).map(|open| Missed {
                 at_ms: look.now.since(open.began_ms),
-                text: open.text.strip_prefix(name).unwrap_or(&open.text).trim().to_owned(),
+                text: open.text.clone(),
             });
         }
         let is_running = |it: &&Service| !it.removed && it.run.outcome == JobOutcome::Unfinished;
@@ -47,7 +47,7 @@ impl Memory {
             Overlap::Replace => previous.and_then(|it| replaced(state, job, &it, running.last()?)),
             Overlap::Allow => running.iter().nth_back(UNFINISHED_MAX - 1).map(|it| Missed {
                 at_ms: it.created_at_ms,
-                text: format!("has {} launches that have not finished", running.len()),
+                text: format!("{name} has {} launches that have not finished", running.len()),
             }),
         };
         let missed = overlapping.or_else(|| skipped(look, job, schedule, running.last().copied()));
@@ -60,7 +60,7 @@ impl Memory {
             .and_then(|it| state.tasks_of_service(it.id).max_by_key(|task| task.version));
         Some(Finding {
             task: task.map(|it| it.id),
-            ..Finding::of_service(Kind::JobFailed, job, text)
+            ..Finding::of_service_verbatim(Kind::JobFailed, job, text)
         })
     }
 }
@@ -96,7 +96,7 @@ fn exists_or_ended(state: &State, job: &Service, launch: &str) -> bool {
 fn replaced(state: &State, job: &Service, previous: &str, successor: &Service) -> Option<Missed> {
     (!exists_or_ended(state, job, previous)).then(|| Missed {
         at_ms: successor.created_at_ms,
-        text: format!("replaced its launch {previous}, which had not finished"),
+        text: format!("{} replaced its launch {previous}, which had not finished", job.spec.name),
     })
 }
 
@@ -107,7 +107,7 @@ fn skipped(
     schedule: &Schedule,
     running: Option<&Service>,
 ) -> Option<Missed> {
-    let (state, at_ms) = (look.state, job.last_launch_ms);
+    let (state, name, at_ms) = (look.state, &job.spec.name, job.last_launch_ms);
     // Creating the job or changing its schedule also sets the moment.
     let was_due =
         at_ms.is_multiple_of(MINUTE_MS) && ![job.created_at_ms, job.updated_at_ms].contains(&at_ms);
@@ -115,11 +115,11 @@ fn skipped(
         return None;
     }
     if let Some(running) = running.filter(|_| schedule.overlap == Overlap::Forbid) {
-        let text = format!("skipped a launch: {} has not finished", running.spec.name);
+        let text = format!("{name} skipped a launch: {} has not finished", running.spec.name);
         return Some(Missed { at_ms, text });
     }
     // A launch that ran leaves no trace once it has been removed and its event has expired.
     let would_leave_trace = look.now.date_ms.saturating_sub(at_ms) < KEPT_MS / 2
         && (schedule.keep_succeeded > 0 || last_end(state, job).is_some());
-    would_leave_trace.then(|| Missed { at_ms, text: "missed its latest launch".to_owned() })
+    would_leave_trace.then(|| Missed { at_ms, text: format!("{name} missed its latest launch") })
 }

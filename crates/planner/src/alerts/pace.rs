@@ -1,5 +1,6 @@
 //! Beyond 20 messages an hour, a target gets one summary every 10 minutes. Lost nodes are still told at once.
 
+use cluster_input::duration;
 use cluster_model::alerts::{Kind, Message, Pace, Phase};
 
 use super::{HOUR_MS, MINUTE_MS, words};
@@ -30,7 +31,7 @@ pub(super) fn admit(pace: &mut Pace, messages: Vec<Message>, now: Now) -> Vec<Me
                 // Otherwise the silence that follows would read as calm.
                 message.details.push(format!(
                     "This is message {HOURLY_MAX} within an hour; more come as a summary every {}.",
-                    words::span(SUMMARY_MS)
+                    duration::rounded(SUMMARY_MS)
                 ));
             }
             admitted.push(message);

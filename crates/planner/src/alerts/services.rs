@@ -263,7 +263,7 @@ fn why_not_ready<'a>(look: Look<'a>, task: &'a Task) -> (String, &'a Task) {
 fn is_waiting(look: Look<'_>, task: &Task) -> bool {
     task.node.is_none()
         && task.fills_slot()
-        && restart::waits_until(look.state, task, look.now.ms).is_none()
+        && restart::delay::waits_until(look.state, task, look.now.ms).is_none()
 }
 
 /// `service` is the one that users know: for a launch, the one with the schedule.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cluster_input::duration;
 use cluster_model::Service;
 use cluster_model::alerts::{
     Kind, MESSAGES_MAX, Message, Outgoing, Pace, Phase, TargetSpec, Trouble,
@@ -200,7 +201,7 @@ impl<'a> Telling<'a> {
     /// `12 min and 34 failures`
     fn extent(&self, trouble: &Trouble, without_ms: u64) -> String {
         let now = self.look.now;
-        let span = words::span(
+        let span = duration::rounded(
             now.ms.saturating_sub(now.since(trouble.began_ms)).saturating_sub(without_ms),
         );
         match self.failures(trouble) {

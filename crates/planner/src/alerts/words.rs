@@ -16,15 +16,6 @@ pub(super) fn line(text: &str) -> String {
     line
 }
 
-pub(super) fn span(ms: u64) -> String {
-    match ms {
-        _ if ms >= 2 * DAY_MS => format!("{} days", ms / DAY_MS),
-        _ if ms >= 2 * HOUR_MS => format!("{} h", ms / HOUR_MS),
-        _ if ms >= 2 * MINUTE_MS => format!("{} min", ms / MINUTE_MS),
-        _ => format!("{} s", ms.div_ceil(SECOND_MS)),
-    }
-}
-
 pub(super) fn counted(count: usize, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }

@@ -8,7 +8,6 @@ use cluster_model::{NodeId, Observed, Reason, ServiceId, State, Task};
 
 use super::{Effect, Forecast};
 use crate::drain;
-use crate::slots::age;
 
 type Slots<'a> = BTreeMap<(ServiceId, u32), &'a Task>;
 
@@ -42,7 +41,7 @@ fn holders(state: &State) -> Slots<'_> {
             continue;
         }
         let best = slots.entry((task.service, task.slot)).or_insert(task);
-        if age(task) > age(best) {
+        if task.creation_order() > best.creation_order() {
             *best = task;
         }
     }

@@ -4,7 +4,7 @@
 use cluster_model::{Observed, Task};
 
 use super::{moves, unfinished};
-use crate::slots::{Slot, StageView, age};
+use crate::slots::{Slot, StageView};
 
 /// What went wrong in one slot since the rollout began.
 #[derive(Clone, Copy)]
@@ -16,8 +16,8 @@ pub(crate) struct Failure<'a> {
 impl<'a> Failure<'a> {
     pub fn of(view: &StageView<'_>, slot: &Slot<'a>) -> Option<Self> {
         let failed = || slot.tasks().filter(|task| speaks_against(view, task));
-        let first = failed().min_by_key(|task| age(task))?;
-        let last = failed().max_by_key(|task| age(task))?;
+        let first = failed().min_by_key(|task| task.creation_order())?;
+        let last = failed().max_by_key(|task| task.creation_order())?;
         Some(Self { first, last })
     }
 

@@ -116,7 +116,7 @@ fn fate(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> Fate {
     if !view.is_live(new) && !wants_beside(view, slot, old) {
         return Fate::Withdraw;
     }
-    if let Some(at_ms) = restart::waits_until(view.state, new, view.now_ms) {
+    if let Some(at_ms) = restart::delay::waits_until(view.state, new, view.now_ms) {
         return Fate::WaitUntil(at_ms);
     }
     if is_ready && moves(view) {

@@ -25,7 +25,7 @@ fn a_name_without_an_address_is_only_looked_up_and_written_once() {
     leader.without_address.insert(APP.into());
     let index = leader.index;
     leader.live(10_000);
-    assert_eq!(leader.problem(APP), "no name; next look-up in 20 s");
+    assert_eq!(leader.problem(APP), "no name; next look-up in 20 seconds");
     leader.live(2 * HOUR - 10_000);
     assert_eq!((leader.times(Job::LookUp).len(), leader.index), (240, index + 1));
     leader.without_address.clear();

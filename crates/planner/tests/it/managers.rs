@@ -43,11 +43,15 @@ fn refusals_name_who_is_not_heard_and_what_to_do() {
     for (letters, change, says) in [
         ("v", Change::Demote(NodeId(1)), ["m1 is the only voter", "promote a spare"]),
         ("v", Change::Remove(NodeId(1)), ["m1 is the only voter", "join another"]),
-        ("vS", Change::Promote(NodeId(2)), ["m2 is not heard (for 60 s)", "start it"]),
-        ("vvV", Change::Demote(NodeId(2)), ["without m2 1 of 2 voters is heard", "m3 (for 60 s)"]),
+        ("vS", Change::Promote(NodeId(2)), ["m2 is not heard (for 1 minute)", "start it"]),
+        (
+            "vvV",
+            Change::Demote(NodeId(2)),
+            ["without m2 1 of 2 voters is heard", "m3 (for 1 minute)"],
+        ),
         ("vvV", Change::Remove(NodeId(1)), ["2 are needed", "demote or remove those first"]),
         ("vVV", Change::Remove(NodeId(3)), ["now 1 of 3 voters is heard", "recover"]),
-        ("vVVs", Change::Promote(NodeId(4)), ["m2 (for 60 s), m3 (for 60 s)", "recover"]),
+        ("vVVs", Change::Promote(NodeId(4)), ["m2 (for 1 minute), m3 (for 1 minute)", "recover"]),
         ("v", Change::Promote(NodeId(7)), ["not in the group", ""]),
     ] {
         let refused = check(&seats(letters), change).expect_err(letters);

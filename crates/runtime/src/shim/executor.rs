@@ -21,8 +21,8 @@ use nix::sys::signal::SigSet;
 use nix::unistd::{AccessFlags, execve, faccessat};
 
 use super::error::{Context as _, ShimError};
-use crate::error::{NOT_EXECUTABLE, NOT_IN_IMAGE};
 use crate::exec::TerminalSize;
+use crate::legacy::{NOT_EXECUTABLE, NOT_IN_IMAGE};
 use crate::shim::places::GIVEN_DEV;
 use crate::shim::seccomp::Filter;
 use crate::shim::{first, keeper, program};

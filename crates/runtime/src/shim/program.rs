@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::error::ShimError;
-use crate::error::{CAPABILITY_MISSING, INTERPRETER_MISSING, WINDOWS_LINES};
+use crate::legacy::{CAPABILITY_MISSING, INTERPRETER_MISSING, WINDOWS_LINES};
 use crate::spec::capabilities;
 
 /// What the kernel reads of a script, at most.

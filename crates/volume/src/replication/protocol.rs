@@ -4,6 +4,7 @@
 //! each other. [`super::primary`] sends, [`super::secondary`] receives.
 
 pub mod btrfs;
+mod legacy;
 pub mod messages;
 pub mod plain;
 

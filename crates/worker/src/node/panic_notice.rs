@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use cluster_daemon::panics;
-use cluster_model::NodeDescription;
+use cluster_model::legacy::messages::NoticeKind;
 use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the notices with an up-to-date panic notice. It comes first, because managers keep only the first few.
 pub fn refreshed(mut notices: Vec<String>) -> Vec<String> {
-    notices.retain(|notice| !notice.starts_with(NodeDescription::PANIC));
-    notices.splice(..0, panics::recent().map(|panic| format!("{}{panic}", NodeDescription::PANIC)));
+    NoticeKind::Panic.remove(&mut notices);
+    notices.splice(..0, panics::recent().map(|panic| NoticeKind::Panic.notice(&panic.to_string())));
     notices
 }
 

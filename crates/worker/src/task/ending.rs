@@ -1,5 +1,8 @@
 //! How an attempt ended, in the words of reports. Pure.
 
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_model::{Observed, StatusReport, TaskId};
@@ -25,6 +28,15 @@ pub fn fits_power_off(exit: &Exit) -> bool {
     exit.code.is_none() && !exit.oom && matches!(exit.signal, None | Some(9))
 }
 
+fn is_disk_full(error: &(dyn Error + 'static)) -> bool {
+    // The image store shares one error among all waiters of a pull.
+    let shared = error.downcast_ref::<Arc<io::Error>>().map(AsRef::as_ref);
+    shared
+        .or(error.downcast_ref::<io::Error>())
+        .is_some_and(|it| it.kind() == io::ErrorKind::StorageFull)
+        || error.downcast_ref().is_some_and(cluster_runtime::Error::is_refused_for_full_disk)
+}
+
 impl Ending {
     fn new(state: Observed, error: Option<String>) -> Self {
         Self { state, error, exit_code: None, oom: false, names_full_disk: false }
@@ -36,8 +48,8 @@ impl Ending {
     }
 
     /// Like [`Self::rejected`], but names a full disk first, because the kernel's message is at the end of `error`.
-    pub fn rejected_in_preparation(error: String) -> Self {
-        if !error.contains(&std::io::Error::from_raw_os_error(libc::ENOSPC).to_string()) {
+    pub fn rejected_in_preparation(error: String, cause: &(dyn Error + 'static)) -> Self {
+        if !std::iter::successors(Some(cause), |&cause| cause.source()).any(is_disk_full) {
             return Self::rejected(error);
         }
         Self { names_full_disk: true, ..Self::rejected(format!("{FULL}: {error}")) }
@@ -156,6 +168,19 @@ fn describe(exit: &Exit) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn full_disk_is_named_only_if_it_is_a_cause() {
+        let message = |cause: &(dyn Error + 'static)| {
+            Ending::rejected_in_preparation("x".into(), cause).error.unwrap()
+        };
+        let full = || io::Error::from_raw_os_error(libc::ENOSPC);
+        let source = Arc::new(full());
+        let pull = cluster_image::Error::Io { action: "write", path: "/layer".into(), source };
+        assert_eq!(message(&full()), format!("{FULL}: x"));
+        assert_eq!(message(&pull), format!("{FULL}: x"));
+        assert_eq!(message(&io::Error::from_raw_os_error(libc::EIO)), "x");
+    }
 
     fn exit(code: Option<u8>, signal: Option<u8>, oom: bool) -> Exit {
         Exit { code, signal, oom, at_unix_ms: 5, source: ExitSource::Observed }

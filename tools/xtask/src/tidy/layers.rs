@@ -10,10 +10,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Pure: values in, values out.
     ("cluster-input", &[]),
     ("cluster-model", &["cluster-input"]),
-    ("cluster-planner", &["cluster-model"]),
+    ("cluster-planner", &["cluster-input", "cluster-model"]),
     // The wire.
     ("cluster-pb", &[]),
-    ("cluster-wire", &["cluster-model", "cluster-pb"]),
+    ("cluster-wire", &["cluster-input", "cluster-model", "cluster-pb"]),
     // The state as a file: managers write it, clusterctl reads it.
     ("cluster-archive", &["cluster-model"]),
     // Parts that know nothing of the cluster's state.

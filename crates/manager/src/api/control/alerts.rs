@@ -127,15 +127,11 @@ pub async fn update_mail_settings(
     Ok(pb::UpdateMailSettingsResponse {})
 }
 
-fn invalid(field: &str, problem: &str) -> Failure {
-    Failure::new(Code::InvalidField, format!("field `{field}`: {problem}"))
-}
-
 fn check_ca(field: &str, pem: &str) -> Result<(), Failure> {
     if pem.is_empty() {
         return Ok(());
     }
-    trusted_roots(pem).map(drop).map_err(|error| invalid(field, &chain(&error)))
+    trusted_roots(pem).map(drop).map_err(|error| Failure::invalid_field(field, &chain(&error)))
 }
 
 fn spec_from_pb(target: pb::AlertTarget) -> Result<TargetSpec, Failure> {
@@ -159,7 +155,7 @@ fn spec_from_pb(target: pb::AlertTarget) -> Result<TargetSpec, Failure> {
         ("recipients", has_url && !recipients.is_empty()),
     ];
     if let Some((field, _)) = foreign.iter().find(|(_, is_set)| *is_set) {
-        return Err(invalid(field, "this kind of target has none; leave it out"));
+        return Err(Failure::invalid_field(field, "this kind of target has none; leave it out"));
     }
     check_ca("ca", &ca_pem)?;
     recipients.iter().try_for_each(|address| check_address("recipients", address))?;
@@ -171,7 +167,7 @@ fn spec_from_pb(target: pb::AlertTarget) -> Result<TargetSpec, Failure> {
         }
         "alive" => Destination::Alive { url: url()?, ca_pem },
         "mail" => Destination::Mail { recipients },
-        _ => return Err(invalid("kind", "use webhook, mail or alive")),
+        _ => return Err(Failure::invalid_field("kind", "use webhook, mail or alive")),
     };
     let only = only.iter().map(|filter| filter.parse()).collect::<Result<_, _>>()?;
     let header_secret = Some(header_secret).filter(|name| !name.is_empty());

@@ -114,7 +114,7 @@ pub async fn get_token(
         "worker" => Role::Worker,
         "manager" => Role::Manager,
         _ => {
-            return Err(Failure::new(Code::InvalidField, "field `role`: use worker or manager"));
+            return Err(Failure::invalid_field("role", "use worker or manager"));
         }
     };
     if request.rotate {

@@ -67,9 +67,10 @@ impl DockerSockets {
         let place = self.room.clone().try_acquire_owned().map_err(|_| busy(CONNECTIONS_MAX))?;
         let first = tokio::time::timeout(FIRST_WITHIN, requests.message()).await;
         let first = first.ok().and_then(Result::ok).flatten().unwrap_or_default();
-        let task = first.task_id.parse().map_err(|_| {
-            Failure::new(Code::InvalidField, "field `task_id`: the first message must name a task")
-        })?;
+        let task = first
+            .task_id
+            .parse()
+            .map_err(|_| Failure::invalid_field("task_id", "the first message must name a task"))?;
         let grants = Arc::new(TaskGrants { raft: self.context.raft.clone(), node, task });
         let service = grants.service().map_err(|why| Failure::new(Code::NotNow, why))?;
         let visit = Arc::new(Visit::new(self.socket(&grants)?));

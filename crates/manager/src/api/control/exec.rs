@@ -53,8 +53,8 @@ pub(super) async fn start(
     };
     let needs_no_args = start.copy.is_some() || start.own_command || only_looks(&start);
     if !needs_no_args && args.first().is_none_or(String::is_empty) {
-        let message = format!("field `start.{field}`: names no program");
-        return Err(Failure::new(Code::InvalidField, message));
+        let problem = "names no program";
+        return Err(Failure::invalid_field(format!("start.{field}"), problem));
     }
     let read = tokio::time::timeout(READ_MAX, context.read(false)).await;
     let view = read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());

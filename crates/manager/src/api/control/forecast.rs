@@ -5,7 +5,7 @@ use cluster_model::{Command, NodeId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_planner::forecast::{Effect, Forecast, forecast};
-use cluster_wire::{Code, Failure};
+use cluster_wire::Failure;
 
 use super::node;
 use super::service;
@@ -26,14 +26,13 @@ pub async fn run(
     let pb::ForecastRequest { change, then } = request;
     if then.len() >= CHANGES_MAX {
         let problem = format!(
-            "field `then`: more than {CHANGES_MAX} changes at once; split a stack with more services into several"
+            "more than {CHANGES_MAX} changes at once; split a stack with more services into several"
         );
-        return Err(Failure::new(Code::InvalidField, problem));
+        return Err(Failure::invalid_field("then", problem));
     }
     let changes = std::iter::once(change).chain(then.into_iter().map(|next| next.change));
     let changes: Option<Vec<Change>> = changes.collect();
-    let changes =
-        changes.ok_or_else(|| Failure::new(Code::InvalidField, "field `change`: is missing"))?;
+    let changes = changes.ok_or_else(|| Failure::invalid_field("change", "is missing"))?;
     let names: Vec<String> = changes.iter().map(service_of).collect();
     let mut commands = Vec::new();
     for change in changes {

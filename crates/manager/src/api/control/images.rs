@@ -40,14 +40,21 @@ const LOADING_MAX: usize = 8;
 /// Writes down which content the image's tag stands for now, so that all tasks of the revision run
 /// the same. Returns what the user should know when it cannot be found out.
 pub async fn pin(context: &Context, spec: &mut ServiceSpec) -> Option<String> {
+    try_pin(context, spec).await.unwrap_or_else(|error| {
+        Some(format!("{error}; each worker takes what the tag leads to, which may differ"))
+    })
+}
+
+/// Like [`pin`], but a failed lookup is an error instead of a warning.
+pub async fn try_pin(context: &Context, spec: &mut ServiceSpec) -> Result<Option<String>, String> {
     let container = &mut spec.task.container;
     if container.image.contains('@') || container.options.image_digest.is_some() {
-        return None;
+        return Ok(None);
     }
     match digest_of(context, &container.image, None).await {
         Resolved::Digest(digest) => {
             container.options.image_digest = Some(digest);
-            None
+            Ok(None)
         }
         Resolved::Loaded(LoadedLast { digest, elsewhere }) => {
             container.options.image_digest = Some(digest);
@@ -55,15 +62,13 @@ pub async fn pin(context: &Context, spec: &mut ServiceSpec) -> Option<String> {
             let lacks = state.nodes().filter(|node| elsewhere.contains(&node.id.to_string()));
             let mut lacks: Vec<&str> = lacks.map(|node| node.name.as_str()).collect();
             lacks.sort_unstable();
-            (!lacks.is_empty()).then(|| differs(&container.image, &lacks))
+            Ok((!lacks.is_empty()).then(|| differs(&container.image, &lacks)))
         }
         // There is no worker yet, or only older ones.
-        Resolved::NobodyToAsk => None,
-        Resolved::Failed(why) => Some(format!(
-            "the content of image {} could not be looked up ({why}); each worker takes what the \
-             tag leads to, which may differ",
-            container.image
-        )),
+        Resolved::NobodyToAsk => Ok(None),
+        Resolved::Failed(why) => {
+            Err(format!("the content of image {} could not be looked up ({why})", container.image))
+        }
     }
 }
 
@@ -242,7 +247,7 @@ fn refuse_used(state: &State, image: &str) -> Result<(), Failure> {
         let message = format!(
             "service {name} {why}: remove the service first, or take the image from a single node with --node"
         );
-        Err(Failure::new(Code::NotNow, message))
+        Err(Failure::new(Code::NotNow, message).about_service().about_service())
     };
     let services = || state.services().filter(|service| !service.removed);
     if let Some(service) = services().find(|service| uses(service, service.revision)) {
@@ -255,7 +260,7 @@ fn refuse_used(state: &State, image: &str) -> Result<(), Failure> {
              or take the image from a single node with --node",
             queued.name()
         );
-        return Err(Failure::new(Code::NotNow, message));
+        return Err(Failure::new(Code::NotNow, message).about_service().about_service());
     }
     let may_return =
         |service: &&Service| service.revisions.keys().any(|revision| uses(service, *revision));

@@ -6,8 +6,8 @@ use cluster_model::cluster::Secret;
 use cluster_model::constraint::Constraint;
 use cluster_model::ingress::{AcmeBinding, IngressChange, SettingsChange};
 use cluster_pb::control::v1 as pb;
+use cluster_wire::Failure;
 use cluster_wire::ingress::ranges_from_pb;
-use cluster_wire::{Code, Failure};
 
 use super::routes;
 use crate::context::Context;
@@ -54,16 +54,14 @@ pub async fn update_ingress_settings(
 /// Now, while the user is there: the leader would find out only with the next order.
 fn check_acme_files(request: &pb::UpdateIngressSettingsRequest) -> Result<(), Failure> {
     if let Some(ca) = request.acme_ca.as_ref().filter(|ca| !ca.is_empty()) {
-        trusted_roots(ca).map_err(|error| {
-            Failure::new(Code::InvalidField, format!("field `acme_ca`: {error}"))
-        })?;
+        trusted_roots(ca).map_err(|error| Failure::invalid_field("acme_ca", error))?;
     }
     let binding = request.acme_eab.as_ref().filter(|binding| !binding.key_id.is_empty());
     if binding.is_some_and(|it| it.key_id.len() > KEY_ID_MAX || binding_key(&it.hmac_key).is_none())
     {
-        let text = "field `acme_eab`: give the key id and the HMAC key, in base64url, as the CA handed \
+        let problem = "give the key id and the HMAC key, in base64url, as the CA handed \
                     them out";
-        return Err(Failure::new(Code::InvalidField, text));
+        return Err(Failure::invalid_field("acme_eab", problem));
     }
     Ok(())
 }
@@ -72,7 +70,7 @@ fn decode(request: pb::UpdateIngressSettingsRequest) -> Result<SettingsChange, F
     check_acme_files(&request)?;
     let constraint = |text: &String| match text.parse::<Constraint>() {
         Ok(constraint) => Ok(constraint.in_words_of_nodes()),
-        Err(error) => Err(Failure::new(Code::InvalidField, format!("field `nodes`: {error}"))),
+        Err(error) => Err(Failure::invalid_field("nodes", error)),
     };
     let proxies = request.trusted_proxies.map(|it| ranges_from_pb("trusted_proxies", &it.items));
     let nodes = request.nodes.map(|it| it.items.iter().map(constraint).collect());

@@ -11,8 +11,8 @@ use cluster_model::{Command, NodeState, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::LogReport;
 use cluster_pb::peer::v1::GatherLogReportsRequest;
+use cluster_wire::Failure;
 use cluster_wire::log_target::{filter_from_pb, filter_to_pb};
-use cluster_wire::{Code, Failure};
 use futures::future::join_all;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
@@ -88,7 +88,7 @@ async fn propose(context: &Context, change: LogTargetChange) -> Result<(), Failu
 }
 
 fn check_ca(pem: &str) -> Result<(), Failure> {
-    let invalid = |problem| Err(Failure::new(Code::InvalidField, format!("field `ca`: {problem}")));
+    let invalid = |problem| Err(Failure::invalid_field("ca", problem));
     if pem.contains("PRIVATE KEY-----") {
         return invalid("holds a private key; give the certificate alone");
     }

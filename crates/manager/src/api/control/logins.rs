@@ -5,7 +5,7 @@ use cluster_model::Command;
 use cluster_model::cluster::Secret;
 use cluster_model::registry::{self, Credentials};
 use cluster_pb::control::v1 as pb;
-use cluster_wire::{Code, Failure};
+use cluster_wire::Failure;
 
 pub async fn list_logins(
     context: &Context,
@@ -52,8 +52,8 @@ fn credentials_from_pb(given: pb::Credentials) -> Result<Credentials, Failure> {
         }
         ("", "", _) => Ok(Credentials::RegistryToken { token: Secret::new(registry_token) }),
         _ => {
-            let text = "field `credentials`: give one of password, identity_token, registry_token";
-            Err(Failure::new(Code::InvalidField, text))
+            let problem = "give one of password, identity_token, registry_token";
+            Err(Failure::invalid_field("credentials", problem))
         }
     }
 }

@@ -15,8 +15,7 @@ use cluster_daemon::OnError;
 use cluster_model::{NodeState, Service, ServiceId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::peer::v1::CollectLogsRequest;
-use cluster_wire::error::code_of;
-use cluster_wire::{Code, Failure};
+use cluster_wire::Failure;
 use futures::Stream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -36,7 +35,6 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const UNNEEDED_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// When following: how often one that did not is asked again.
 const PEER_PERIOD: Duration = Duration::from_secs(1);
-const SILENT: &str = "did not answer";
 
 pub async fn run(
     context: &Context,
@@ -44,8 +42,8 @@ pub async fn run(
 ) -> Result<impl Stream<Item = Result<pb::LogsResponse, Status>> + use<>, Failure> {
     if let Some(search) = &request.search {
         if !request.route.is_empty() {
-            let message = "field `search`: access logs cannot be searched; leave it out";
-            return Err(Failure::new(Code::InvalidField, message));
+            let problem = "access logs cannot be searched; leave it out";
+            return Err(Failure::invalid_field("search", problem));
         }
         cluster_wire::search::pattern(search)?;
         request.follow &= search.until_ms == 0 || search.until_ms > context.clock.date_ms();
@@ -126,21 +124,14 @@ fn silent_ingress_nodes(state: &State) -> Vec<String> {
     notices
 }
 
-/// The error says what is the matter with that manager.
+/// Returns `None` if the manager does not answer.
 async fn open_peer(
     context: &Context,
     address: &str,
     request: &CollectLogsRequest,
-) -> Result<Response<Streaming<pb::LogsResponse>>, &'static str> {
-    let opened = async {
-        let mut peer = context.peers.dedicated(address).map_err(|_| SILENT)?;
-        let call = peer.collect_logs(request.clone()).await;
-        call.map_err(|status| match code_of(&status) {
-            Some(Code::InvalidField) if request.request.is_none() => "is too old for this request",
-            _ => SILENT,
-        })
-    };
-    timeout(PEER_TIMEOUT, opened).await.unwrap_or(Err(SILENT))
+) -> Option<Response<Streaming<pb::LogsResponse>>> {
+    let mut peer = context.peers.dedicated(address).ok()?;
+    timeout(PEER_TIMEOUT, peer.collect_logs(request.clone())).await.ok()?.ok()
 }
 
 async fn ask_manager(
@@ -152,13 +143,13 @@ async fn ask_manager(
     lines: LogSender,
     coverage: Coverage,
 ) {
-    let missing =
-        |why| notice(format!("manager {name} {why}: lines of workers that talk to it are missing"));
-    let follow = request.follow;
-    let call = match request.search.is_some() || !request.stack.is_empty() {
-        true => CollectLogsRequest { newer_request: Some(request.clone()), ..Default::default() },
-        false => CollectLogsRequest { request: Some(request.clone()), ..Default::default() },
+    let missing = || {
+        notice(format!(
+            "manager {name} did not answer: lines of workers that talk to it are missing"
+        ))
     };
+    let follow = request.follow;
+    let call = CollectLogsRequest { request: Some(request.clone()), ..Default::default() };
     let is_unneeded = async {
         sleep(UNNEEDED_PEER_TIMEOUT).await;
         coverage.is_complete().await
@@ -167,20 +158,20 @@ async fn ask_manager(
         opened = open_peer(&context, &address, &call) => opened,
         true = is_unneeded, if !follow => return,
     };
-    coverage.record(opened.as_ref().ok().map(Response::metadata));
+    coverage.record(opened.as_ref().map(Response::metadata));
     let mut stream = match opened {
-        Ok(response) => response.into_inner(),
-        Err(why) => {
+        Some(response) => response.into_inner(),
+        None => {
             // A reader that follows also wants later tasks, which may run on that manager's workers.
             if follow || !coverage.is_complete().await {
                 // The reader may have gone.
-                let _ = lines.send(missing(why)).await;
+                let _ = lines.send(missing()).await;
             }
             if !follow {
                 return;
             }
             let answers = async {
-                while open_peer(&context, &address, &call).await.is_err() {
+                while open_peer(&context, &address, &call).await.is_none() {
                     sleep(PEER_PERIOD).await;
                 }
             };
@@ -208,7 +199,7 @@ async fn ask_manager(
                 return interrupt(&lines, format!("manager {name} broke off")).await;
             }
             Err(_) => {
-                let _ = lines.send(missing(SILENT)).await;
+                let _ = lines.send(missing()).await;
                 return;
             }
         }

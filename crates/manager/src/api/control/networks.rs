@@ -101,7 +101,7 @@ fn unable(state: &State) -> Option<String> {
 
 fn ranges(subnets: &[String]) -> Result<Vec<Range>, Failure> {
     let read: Result<Vec<Range>, _> = subnets.iter().map(|subnet| subnet.parse()).collect();
-    read.map_err(|error| Failure::new(Code::InvalidField, format!("field `subnet`: {error}")))
+    read.map_err(|error| Failure::invalid_field("subnet", error))
 }
 
 /// By name or id.

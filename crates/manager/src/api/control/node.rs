@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::volume::copies::CopyState;
-use cluster_model::{
-    Availability, Command, DrainPolicy, Manager, NodeDescription, NodeId, NodeSpec, Reply, State,
-};
+use cluster_model::{Availability, Command, DrainPolicy, Manager, NodeId, NodeSpec, Reply, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::explain;
@@ -120,7 +119,7 @@ async fn manager_panics(context: &Context) -> BTreeMap<String, String> {
     let own = (context.node_id.to_string(), context.own_wellbeing().panic);
     let all = managers.into_iter().map(|manager| (manager.id, manager.panic)).chain([own]);
     all.filter(|(_, panic)| !panic.is_empty())
-        .map(|(id, panic)| (id, format!("{}{panic}", NodeDescription::PANIC)))
+        .map(|(id, panic)| (id, NoticeKind::Panic.notice(&panic)))
         .collect()
 }
 
@@ -146,15 +145,12 @@ pub fn update_command(
     request: pb::UpdateNodeRequest,
     state: &State,
 ) -> Result<(NodeId, Command), Failure> {
-    let id: NodeId = request
-        .id
-        .parse()
-        .map_err(|error| Failure::new(Code::InvalidField, format!("field `id`: {error}")))?;
+    let id: NodeId = request.id.parse().map_err(|error| Failure::invalid_field("id", error))?;
     let availability = object::availability_from_str(&request.availability)?;
     let at_ms = context.clock.now_ms();
     if request.drain_deadline_ms.is_some_and(|after_ms| after_ms > DRAIN_DEADLINE_MAX_MS) {
-        let message = "field `drain_deadline`: at most 7 days, for example 10m";
-        return Err(Failure::new(Code::InvalidField, message));
+        let problem = "at most 7 days, for example 10m";
+        return Err(Failure::invalid_field("drain_deadline", problem));
     }
     let held = state.node(id).filter(|node| node.spec.availability == Availability::Drain);
     let silent = request.drain_deadline_ms.is_none() && request.drain_force.is_none();

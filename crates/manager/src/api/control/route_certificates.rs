@@ -46,10 +46,6 @@ fn to_pb(certificate: &Certificate) -> pb::RouteCertificate {
     }
 }
 
-fn invalid(field: &str, problem: &str) -> Failure {
-    Failure::new(Code::InvalidField, format!("field `{field}`: {problem}"))
-}
-
 pub async fn set_route_certificate(
     context: &Context,
     request: pb::SetRouteCertificateRequest,
@@ -57,7 +53,10 @@ pub async fn set_route_certificate(
     let host = request.host.to_ascii_lowercase();
     validate::host("host", &host)?;
     if !Route::new(&host).is_https() {
-        return Err(invalid("host", "`*` and IP addresses are served without TLS; give a name"));
+        return Err(Failure::invalid_field(
+            "host",
+            "`*` and IP addresses are served without TLS; give a name",
+        ));
     }
     let state = context.read(false).await?.state;
     let mut response = pb::SetRouteCertificateResponse::default();
@@ -146,12 +145,15 @@ fn read_upload(
     now_unix: u64,
 ) -> Result<Chain, Failure> {
     let read = Chain::read(host, &request.chain, &request.key, now_unix).map_err(|error| {
-        invalid(if error.is_about_key() { "key" } else { "chain" }, &chain(&error))
+        Failure::invalid_field(if error.is_about_key() { "key" } else { "chain" }, &chain(&error))
     })?;
     // It would take the place of one that works.
     if read.not_before > now_unix + CLOCK_SLACK_S {
         let from = cluster_identity::date(read.not_before);
-        return Err(invalid("chain", &format!("it is valid only from {from}; upload it then")));
+        return Err(Failure::invalid_field(
+            "chain",
+            &format!("it is valid only from {from}; upload it then"),
+        ));
     }
     Ok(read)
 }
@@ -176,7 +178,7 @@ pub async fn retry_route_certificate(
         (Issuer::Nobody, _) => Some(format!("{host} is served without TLS")),
     };
     if let Some(refusal) = refusal {
-        return Err(invalid("host", &refusal));
+        return Err(Failure::invalid_field("host", &refusal));
     }
     let retry = CertificateChange::Retry { host: host.clone(), new_key };
     let serving = state.certificates().serving(&host);
@@ -221,7 +223,7 @@ pub async fn rotate_route_ca(
     }
     let Some(next) = state.certificates().next_ca() else {
         let problem = "no rotation is in progress; begin one with `clusterctl route rotate-ca`";
-        return Err(invalid("finish", problem));
+        return Err(Failure::invalid_field("finish", problem));
     };
     let certificate = next.certificate_pem.clone();
     let change = CertificateChange::FinishCaRotation { certificate_pem: certificate.clone() };

@@ -45,7 +45,7 @@ pub async fn update_scraping(
     context: &Context,
     request: pb::UpdateScrapingRequest,
 ) -> Result<pb::UpdateScrapingResponse, Failure> {
-    let missing = || Failure::new(Code::InvalidField, "field `change`: is missing");
+    let missing = || Failure::invalid_field("change", "is missing");
     let (change, what) = match request.change.ok_or_else(missing)? {
         Change::NewToken(new) if new.replaces.is_empty() => {
             (ScrapingChange::FirstToken { sha256: new.sha256, ca: new_ca(context)? }, "created")

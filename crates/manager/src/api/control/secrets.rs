@@ -140,7 +140,7 @@ pub fn contents(data: Vec<pb::FileData>) -> Result<Vec<NewContent>, Failure> {
 }
 
 fn kind_of(kind: i32) -> Result<FileKind, Failure> {
-    let unknown = || Failure::new(Code::InvalidField, "field `kind`: use secret or config");
+    let unknown = || Failure::invalid_field("kind", "use secret or config");
     file_kind_from_pb(kind).ok_or_else(unknown)
 }
 

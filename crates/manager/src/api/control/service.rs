@@ -74,9 +74,7 @@ pub fn create_command(
     let change = match request.replaces {
         None => ServiceChange::Create { id, spec },
         Some(pb::ReplacedService { id: old, version }) => {
-            let old = old.parse().map_err(|error| {
-                Failure::new(Code::InvalidField, format!("field `replaces.id`: {error}"))
-            })?;
+            let old = old.parse().map_err(|error| Failure::invalid_field("replaces.id", error))?;
             ServiceChange::Replace { old, version, id, spec }
         }
     };
@@ -92,8 +90,8 @@ pub async fn update_service(
     needs.contents = secrets::contents(std::mem::take(&mut request.file_data))?;
     let after = dependencies_from_pb(std::mem::take(&mut request.after))?;
     if !after.is_empty() && !needs.contents.is_empty() {
-        let message = "field `file_data`: cannot be queued; store the files first, with UpdateFile";
-        return Err(Failure::new(Code::InvalidField, message));
+        let problem = "cannot be queued; store the files first, with UpdateFile";
+        return Err(Failure::invalid_field("file_data", problem));
     }
     let mut write = update_command(context, request)?;
     let (id, mut warnings) = (write.change.id(), Vec::new());
@@ -120,10 +118,7 @@ pub fn update_command(
     context: &Context,
     request: pb::UpdateServiceRequest,
 ) -> Result<ServiceWrite, Failure> {
-    let id: ServiceId = request
-        .id
-        .parse()
-        .map_err(|error| Failure::new(Code::InvalidField, format!("field `id`: {error}")))?;
+    let id: ServiceId = request.id.parse().map_err(|error| Failure::invalid_field("id", error))?;
     let container = request.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
     let knows_options = container.is_some_and(|container| container.options.is_some());
     let mut spec = read(request.spec)?;
@@ -143,9 +138,7 @@ pub fn update_command(
     refuse_ports_of_workers(&view.state, ports, &spec.ports)?;
     let spec = Arc::new(spec);
     let give_up = request.remove_tasks.iter().enumerate().map(|(place, text)| {
-        let refuse = |error| {
-            Failure::new(Code::InvalidField, format!("field `remove_tasks[{place}]`: {error}"))
-        };
+        let refuse = |error| Failure::invalid_field(format!("remove_tasks[{place}]"), error);
         text.parse::<TaskId>().map_err(refuse)
     });
     let give_up = give_up.collect::<Result<Vec<_>, _>>()?;
@@ -201,15 +194,12 @@ pub async fn roll_back_service(
     context: &Context,
     request: pb::RollBackServiceRequest,
 ) -> Result<pb::RollBackServiceResponse, Failure> {
-    let id: ServiceId = request
-        .id
-        .parse()
-        .map_err(|error| Failure::new(Code::InvalidField, format!("field `id`: {error}")))?;
+    let id: ServiceId = request.id.parse().map_err(|error| Failure::invalid_field("id", error))?;
     let at_ms = context.clock.now_ms();
     let to = (request.to != 0).then_some(request.to);
     needs::refuse_lost_volumes(&context.read(false).await?.state, id, to)?;
     let command = Command::RollBackService { id, version: request.version, to, at_ms };
-    let (index, _) = context.propose(command).await?;
+    let (index, _) = context.propose(command).await.map_err(Failure::about_service)?;
     let view = context.raft.view();
     let revision = view.state.service(id).map_or(0, |service| service.revision);
     tracing::info!(service_id = %id, index, revision, "service rolled back");
@@ -225,15 +215,18 @@ pub async fn steer_rollout(
         "resume" => Steer::Resume,
         "promote" => Steer::Promote,
         _ => {
-            let message = "field `steer`: is unknown; use pause, resume or promote";
-            return Err(Failure::new(Code::InvalidField, message));
+            let problem = "is unknown; use pause, resume or promote";
+            return Err(Failure::invalid_field("steer", problem));
         }
     };
     let view = context.read(false).await?;
     let service = lookup::service(&view.state, &request.service)?;
     let (id, version) = (service.id, service.version);
     let at_ms = context.clock.now_ms();
-    context.propose(Command::SteerRollout { id, steer, at_ms }).await?;
+    context
+        .propose(Command::SteerRollout { id, steer, at_ms })
+        .await
+        .map_err(Failure::about_service)?;
     tracing::info!(service_id = %id, steer = request.steer, "rollout steered");
     Ok(pb::SteerRolloutResponse { id: id.to_string(), version })
 }
@@ -307,11 +300,9 @@ fn refuse_ports_of_workers(
             && state.nodes().any(|node| node.description.mesh_port == number)
     };
     let Some(place) = ports.iter().position(is_taken) else { return Ok(()) };
-    let message = format!(
-        "field `ports[{place}].published`: workers reach each other at port {}; publish another one",
-        ports[place].published
-    );
-    Err(Failure::new(Code::InvalidField, message))
+    let problem =
+        format!("workers reach each other at port {}; publish another one", ports[place].published);
+    Err(Failure::invalid_field(format!("ports[{place}].published"), problem))
 }
 
 /// Keeps all options, except those of a mount that was removed or has another volume now.
@@ -343,7 +334,7 @@ fn decode(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, Failure> {
 }
 
 fn read(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, Failure> {
-    let missing = || Failure::new(Code::InvalidField, "field `spec`: is missing");
+    let missing = || Failure::invalid_field("spec", "is missing");
     let spec = spec.ok_or_else(missing)?;
     let needed =
         spec.task.as_ref().and_then(cluster_pb::min_version).map(|field| field.version.into());
@@ -361,9 +352,8 @@ fn check(spec: &mut ServiceSpec) -> Result<(), Failure> {
     }
     if let Some(schedule) = &spec.job.schedule {
         // Only the planner knows calendars, and only here can the user get an error.
-        cron::validate(&schedule.cron, &schedule.time_zone).map_err(|problem| {
-            Failure::new(Code::InvalidField, format!("field `job.schedule`: {problem}"))
-        })?;
+        cron::validate(&schedule.cron, &schedule.time_zone)
+            .map_err(|problem| Failure::invalid_field("job.schedule", problem))?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use cluster_model::{Observed, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::{SilentTasks, explain};
-use cluster_wire::{Code, Failure, object};
+use cluster_wire::{Failure, object};
 
 use super::page::{page, page_limit};
 use crate::context::Context;
@@ -21,7 +21,7 @@ pub async fn list_tasks(
         "" => None,
         text => Some(lookup::node(state, text)?.id),
     };
-    let not_an_id = |_| Failure::new(Code::InvalidField, "field `after`: is not a task id");
+    let not_an_id = |_| Failure::invalid_field("after", "is not a task id");
     let after = match request.after.as_str() {
         "" => TaskId(0),
         text => text.parse().map_err(not_an_id)?,

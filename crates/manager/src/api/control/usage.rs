@@ -7,7 +7,8 @@ use std::time::Duration;
 use cluster_model::{Node, NodeId, Service, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::peer::v1::CollectUsageRequest;
-use cluster_wire::{Code, Failure, object};
+use cluster_wire::states::StateName;
+use cluster_wire::{Failure, object};
 
 use crate::context::Context;
 use crate::lookup;
@@ -25,7 +26,7 @@ pub async fn get_usage(
     request: pb::GetUsageRequest,
 ) -> Result<pb::GetUsageResponse, Failure> {
     if request.nodes && !request.service.is_empty() {
-        return Err(Failure::new(Code::InvalidField, "field `nodes`: leave it out with `service`"));
+        return Err(Failure::invalid_field("nodes", "leave it out with `service`"));
     }
     let current = tokio::time::timeout(LEADER_PATIENCE, context.read(false)).await;
     let current = current.ok().and_then(Result::ok);
@@ -112,7 +113,7 @@ fn workers(state: &State, measured: &Measured) -> Vec<pb::NodeUsage> {
         pb::NodeUsage {
             id: node.id.to_string(),
             name: node.name.clone(),
-            state: object::node_state_to_str(node.state).to_owned(),
+            state: node.state.name().to_owned(),
             tasks: state.usage(node.id).tasks,
             in_use: usage.and_then(|usage| usage.machine),
             disk: usage.and_then(|usage| usage.disk),

@@ -71,11 +71,11 @@ pub async fn revoke_user(
 ) -> Result<pb::RevokeUserResponse, Failure> {
     let name = request.name;
     if name == name_of(caller) {
-        let message = format!(
-            "field `name`: you use the context of `{name}` yourself, and would be shut out; make another \
+        let problem = format!(
+            "you use the context of `{name}` yourself, and would be shut out; make another \
              with `clusterctl context create NAME`, import it, and repeat"
         );
-        return Err(Failure::new(Code::InvalidField, message));
+        return Err(Failure::invalid_field("name", problem));
     }
     let revoke = match name == SHARED {
         true => {

@@ -72,8 +72,8 @@ pub async fn create_volume(
             let state = context.read(false).await?.state;
             let is_folder = from_path.starts_with('/') && !from_path.contains("/../");
             if !is_folder || spec.is_mounted() {
-                let message = "field `from_path`: write the absolute path of a folder on that node";
-                return Err(Failure::new(Code::InvalidField, message));
+                let problem = "write the absolute path of a folder on that node";
+                return Err(Failure::invalid_field("from_path", problem));
             }
             let node = worker(&state, text)?;
             if spec.protection.needs_btrfs() {
@@ -93,7 +93,7 @@ pub async fn create_volume(
             }
         }
         (None, true) => {
-            return Err(Failure::new(Code::InvalidField, "field `live`: needs a folder to import"));
+            return Err(Failure::invalid_field("live", "needs a folder to import"));
         }
     };
     context.propose(command).await?;
@@ -256,8 +256,8 @@ fn worker(state: &State, text: &str) -> Result<NodeId, Failure> {
     match lookup::any_node(state, text)? {
         AnyNode::Worker(node) => Ok(node.id),
         AnyNode::Manager(..) => {
-            let message = format!("field `node`: `{text}` is a manager, which runs no tasks");
-            Err(Failure::new(Code::InvalidField, message))
+            let problem = format!("`{text}` is a manager, which runs no tasks");
+            Err(Failure::invalid_field("node", problem))
         }
     }
 }
@@ -283,9 +283,8 @@ fn find_part(state: &State, name: &str, part: &str) -> Result<PartName, Failure>
             return Err(Failure::new(Code::NotNow, message));
         }
         ("", ..) => {
-            let message =
-                format!("field `part`: volume `{name}` has several; name one of {}", names());
-            return Err(Failure::new(Code::InvalidField, message));
+            let problem = format!("volume `{name}` has several; name one of {}", names());
+            return Err(Failure::invalid_field("part", problem));
         }
         _ => {}
     }

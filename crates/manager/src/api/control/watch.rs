@@ -37,7 +37,7 @@ pub async fn run(
     let WatchRequest { events, objects, follow, stale, revisions } = request;
     let query = events.map(Query::new).transpose()?;
     if query.is_none() && !objects {
-        return Err(Failure::new(Code::InvalidField, "field `events`: set it, or `objects`"));
+        return Err(Failure::invalid_field("events", "set it, or `objects`"));
     }
     let view = context.read(stale).await?;
     if let Some(query) = &query {
@@ -66,9 +66,8 @@ fn check(view: &View, query: &Query, stale: bool) -> Result<(), Failure> {
     }
     match query.after {
         Some(after) if after.0 > view.applied_index && !stale => {
-            let message =
-                format!("field `events.after`: this cluster never had the cursor {after}");
-            Err(Failure::new(Code::InvalidField, message))
+            let problem = format!("this cluster never had the cursor {after}");
+            Err(Failure::invalid_field("events.after", problem))
         }
         _ => Ok(()),
     }

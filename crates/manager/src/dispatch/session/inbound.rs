@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_model::ingress::IngressChange;
+use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::{Command, NodeDescription, NodeState, State};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as Out;
@@ -231,10 +232,10 @@ impl<'a> Inbound<'a> {
             return;
         }
         self.description.healthy = healthy;
-        self.description.notices.retain(|notice| !notice.starts_with(NodeDescription::TROUBLE));
+        NoticeKind::Unhealthy.remove(&mut self.description.notices);
         if !healthy {
             let shown: String = trouble.chars().take(TROUBLE_MAX).collect();
-            self.description.notices.push(format!("{}{shown}", NodeDescription::TROUBLE));
+            self.description.notices.push(NoticeKind::Unhealthy.notice(&shown));
         }
         self.declared = None;
     }

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use cluster_daemon::date_ms;
+use cluster_input::duration;
 use cluster_model::volume::backups::Method;
 use cluster_model::volume::restoring::Origin;
 use cluster_model::volume::{Part, PartName};
@@ -35,7 +36,10 @@ pub fn before(cli: &Recover, source: &Source) -> String {
         }
         Kind::Snapshot { created_at_ms, program } => {
             let age = date_ms().saturating_sub(*created_at_ms);
-            line("from", &format!("a snapshot that version {program} wrote {} ago", span(age)));
+            line(
+                "from",
+                &format!("a snapshot that version {program} wrote {} ago", duration::rounded(age)),
+            );
         }
     }
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready).count();
@@ -140,7 +144,7 @@ pub fn backups(source: &Source, recovered: &State) -> String {
     for other in &source.fetched.other_writers {
         lines.push(format!(
             "An earlier or second cluster stored its last state there {} ago; --state-id {} takes that one.",
-            span(date_ms().saturating_sub(other.at_ms)),
+            duration::rounded(date_ms().saturating_sub(other.at_ms)),
             other.id
         ));
     }
@@ -171,7 +175,7 @@ fn fate(part: &Part) -> String {
         return format!("comes back from backup {id} of {volume}/{part}");
     }
     let known = part.backups.last.as_ref().map(|last| {
-        let age = span(date_ms().saturating_sub(last.at_ms));
+        let age = duration::rounded(date_ms().saturating_sub(last.at_ms));
         (last.method, format!("{} ({}, {age} old)", last.id, last.method.name()))
     });
     match (part.restore.is_some(), known) {
@@ -221,13 +225,4 @@ pub fn after(cli: &Recover, source: &Source) -> String {
         address = source.manager.address,
         name = source.manager.name,
     )
-}
-
-fn span(ms: u64) -> String {
-    match ms / 1000 {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
-        seconds => format!("{} days", seconds / 86_400),
-    }
 }

@@ -9,10 +9,10 @@ use cluster_model::ingress::certificates::{
     Source,
 };
 use cluster_model::ingress::{IngressChange, Route, SettingsChange};
+use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::spec::{Mode, Overlap};
 use cluster_model::{
-    Availability, Command, NodeDescription, NodeId, NodeSpec, Observed, ServiceId, StatusReport,
-    Task, testing,
+    Availability, Command, NodeId, NodeSpec, Observed, ServiceId, StatusReport, Task, testing,
 };
 use cluster_pb::control::v1 as pb;
 
@@ -120,7 +120,7 @@ pub fn warning_row(kind: W) -> Switch {
         W::NodeUnhealthy => |f, on| {
             f.describe(5, |it| {
                 it.healthy = !on;
-                it.notices.push(format!("{}the disk is full", NodeDescription::TROUBLE));
+                it.notices.push(NoticeKind::Unhealthy.notice("the disk is full"));
             })
         },
         W::NodeDiskAlmostFull => |f, on| f.usage().disk = disk(if on { 90 } else { 84 }),
@@ -128,7 +128,7 @@ pub fn warning_row(kind: W) -> Switch {
             |f, on| f.usage().overdue_certificate_not_after = on.then_some(1)
         }
         W::NodePanicked => {
-            |f, on| f.describe(5, |it| it.notices.push(text(on, NodeDescription::PANIC)))
+            |f, on| f.describe(5, |it| it.notices.push(text(on, &NoticeKind::Panic.notice(""))))
         }
         W::IngressFailed => |f, on| {
             let (node, trouble) = (NodeId(5), on.then(|| "port 80 is in use".into()));

@@ -34,8 +34,8 @@ fn a_thousand_failures_are_one_message_and_no_entries() {
     world.pass_in_steps(2 * MINUTE, 5);
     let ended = world.only(OPS, Ended, ServiceFails);
     // The last restart is up to a minute after the cure; the calm that follows does not count.
-    let titles =
-        [45, 46].map(|it| format!("api no longer fails, after {it} min and {failures} failures"));
+    let titles = [45, 46]
+        .map(|it| format!("api no longer fails, after {it} minutes and {failures} failures"));
     assert!(titles.contains(&ended.title), "{ended:?}");
     assert_eq!(ended.trouble, began.trouble);
     assert!(world.state.monitoring().alerts.troubles.is_empty());
@@ -60,7 +60,7 @@ fn a_crash_loop_outlives_leaders_and_clocks_and_ends_with_its_fix() {
     world.pass(15);
     let ended = world.only(OPS, Ended, ServiceFails);
     assert!(
-        ended.title.starts_with("api no longer fails since its update, after 9 min"),
+        ended.title.starts_with("api no longer fails since its update, after 9 minutes"),
         "{ended:?}"
     );
     world.new_leader();
@@ -136,7 +136,7 @@ fn a_lost_node_with_thirty_services_is_one_message() {
     world.crash(waited, 1);
     world.pass(10);
     world.pass_in_steps(10 * MINUTE, 30);
-    assert!(world.only(OPS, Ended, NodeDown).title.starts_with("node-1 is back, after 42 min"));
+    assert!(world.only(OPS, Ended, NodeDown).title.starts_with("node-1 is back, after 42 minutes"));
 }
 
 #[test]
@@ -312,5 +312,5 @@ fn reminders_come_after_an_hour_and_then_daily() {
         reminders.iter().map(|it| (it.at_ms - began.at_ms) / 1000 / HOUR).collect();
     assert_eq!(hours, [1, 25, 49]);
     assert!(reminders.iter().all(|it| it.phase == Reminder && it.trouble == began.trouble));
-    assert!(reminders[1].title.starts_with("still, after 25 h: node-1 is down"), "{reminders:?}");
+    assert!(reminders[1].title.starts_with("still, after 1 day: node-1 is down"), "{reminders:?}");
 }

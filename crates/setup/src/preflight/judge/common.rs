@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cluster_input::duration;
 use cluster_network::survey::{Obstacle, Protocol, Purpose};
 
 use crate::preflight::facts::{ClockRead, Facts, PortState};
@@ -268,7 +269,11 @@ pub(super) fn skew(facts: &Facts) -> Option<Verdict> {
                 let way = if *ms > 0 { "behind" } else { "ahead of" };
                 let seen = match off {
                     0 => format!("no difference seen to {}", clock.address),
-                    _ => format!("{} {way} {}", span(ms.unsigned_abs()), clock.address),
+                    _ => format!(
+                        "{} {way} {}",
+                        duration::exact(ms.unsigned_abs() / 100 * 100),
+                        clock.address
+                    ),
                 };
                 if worst.as_ref().is_none_or(|(before, _)| off > *before) {
                     worst = Some((off, seen));
@@ -308,14 +313,6 @@ fn amount(bytes: u64) -> String {
     match bytes {
         0x4000_0000.. => format!("{}.{} GiB", bytes >> 30, ((bytes & 0x3fff_ffff) * 10) >> 30),
         _ => format!("{} MiB", bytes >> 20),
-    }
-}
-
-fn span(ms: u64) -> String {
-    match ms {
-        ..10_000 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
-        10_000..600_000 => format!("{} s", ms / 1000),
-        _ => format!("{} minutes", ms / 60_000),
     }
 }
 
@@ -478,8 +475,8 @@ mod tests {
         };
         let skew = |ms| ClockRead::Skew { ms, within_ms: 1000 };
         let hour = found(skew(3_600_000));
-        assert_eq!((hour.level, hour.seen.as_str()), (Level::Fail, "60 minutes behind m:1"));
-        assert_eq!(found(skew(-3_600_000)).seen, "60 minutes ahead of m:1");
+        assert_eq!((hour.level, hour.seen.as_str()), (Level::Fail, "1h behind m:1"));
+        assert_eq!(found(skew(-3_600_000)).seen, "1h ahead of m:1");
         assert_eq!(found(skew(-20_000)).level, Level::Warn);
         assert_eq!(found(skew(900)).level, Level::Ok);
         assert_eq!(found(ClockRead::Dates("not valid yet".into())).level, Level::Fail);

@@ -17,7 +17,8 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use tokio::io::{AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use super::messages::{BTRFS_ERROR_PREFIX, FRAME_MAX};
+use super::legacy::BTRFS_ERROR_PREFIX;
+use super::messages::FRAME_MAX;
 use super::{BtrfsError, Differences, Listing, Reader, Writer};
 use crate::storage::{btrfs, image_files};
 use crate::unwind::blocking;

@@ -12,15 +12,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{BtrfsError, Name, Reader, Writer};
+use super::legacy::decode_refusal;
+use super::{Name, Reader, Writer};
 
 /// How often a receiver shows that it is there, and when the sender stops believing it.
 pub const PULSE: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_secs(30);
 const LINE_MAX: u64 = 256 << 10;
 pub const FRAME_MAX: usize = 256 << 10;
-/// Begins the message of a [`BtrfsError`]. Other workers match it in refusals, so it must not change.
-pub(super) const BTRFS_ERROR_PREFIX: &str = "btrfs: ";
 
 pub type Lines<'a> = dyn AsyncBufRead + Send + Unpin + 'a;
 
@@ -111,17 +110,6 @@ pub async fn reply<T: DeserializeOwned>(from: &mut Lines<'_>) -> io::Result<T> {
         if line != b"\n" {
             return parse::<Reply<T>>(&line)?.map_err(|message| decode_refusal(&message));
         }
-    }
-}
-
-/// Restores the type of the error in a refusal, which has the form `on NODE: ERROR`. This has to match text: workers of
-/// 0.3.0 send only the message, and cannot parse a refusal that has any other field.
-fn decode_refusal(message: &str) -> io::Error {
-    let message: String = message.chars().take(500).collect();
-    if message.split_once(": ").is_some_and(|(_, error)| error.starts_with(BTRFS_ERROR_PREFIX)) {
-        io::Error::other(BtrfsError(message))
-    } else {
-        io::Error::other(message)
     }
 }
 

@@ -58,7 +58,7 @@ impl Supervisor {
                     let why = images::why_not_fetched(container, here, &error);
                     let Some(pause) = attempts.next_after(&error) else {
                         self.record.failure = Some(failure);
-                        return self.reject_for(why).await;
+                        return self.reject_for(why, &error).await;
                     };
                     let why = Some(why);
                     // All attempts are one delay, whose reason is reported once.
@@ -341,11 +341,11 @@ impl Supervisor {
 
     /// It cannot be started here. The managers decide whether to try again, and where.
     async fn reject(&mut self, error: &(dyn StdError + Send + Sync + 'static)) {
-        self.reject_for(chain(error)).await;
+        self.reject_for(chain(error), error).await;
     }
 
-    async fn reject_for(&mut self, reason: String) {
-        let ending = Ending::rejected_in_preparation(reason);
+    async fn reject_for(&mut self, reason: String, cause: &(dyn StdError + Send + Sync + 'static)) {
+        let ending = Ending::rejected_in_preparation(reason, cause);
         tracing::info!(error = ending.error.as_deref(), "task rejected");
         self.conclude(ending, date_ms()).await;
     }

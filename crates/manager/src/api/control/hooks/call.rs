@@ -82,11 +82,10 @@ async fn deploy(
     let (service, mut spec) = wanted(context, recent, &request).await?;
     // Unlike a user, the caller reads no warning: a tag that does not exist must not replace a running one.
     spec.task.container.options.image_digest = None;
-    let warning = images::pin(context, &mut spec).await;
+    let lookup_error = images::try_pin(context, &mut spec).await.err();
     let container = &spec.task.container;
     if container.options.image_digest.is_none() && !container.image.contains('@') {
-        let why = warning.as_deref().and_then(|it| it.rsplit_once("; each worker"));
-        let why = why.map_or("no worker could look the image up", |(why, _)| why);
+        let why = lookup_error.as_deref().unwrap_or("no worker could look the image up");
         return Err(Refused(StatusCode::UNPROCESSABLE_ENTITY, format!("{why}; nothing changed")));
     }
     let (id, is_new) = (service.id, spec != *service.spec);

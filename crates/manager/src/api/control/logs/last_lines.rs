@@ -123,7 +123,7 @@ async fn fetch(context: &Context, request: &pb::LogsRequest, away: &[Away]) -> K
     let (lines, mut answers) = LogSources::new(true);
     logs.collect_kept(&tasks, request, &lines);
     let request = CollectLogsRequest {
-        newer_request: Some(request.clone()),
+        request: Some(request.clone()),
         kept_task_ids: tasks.iter().map(ToString::to_string).collect(),
         ..Default::default()
     };
@@ -131,7 +131,7 @@ async fn fetch(context: &Context, request: &pb::LogsRequest, away: &[Away]) -> K
     let others = context.peers.others(&state).map(|manager| {
         let (address, request, lines) = (manager.address.clone(), &request, lines.open());
         async move {
-            let Ok(response) = open_peer(context, &address, request).await else { return };
+            let Some(response) = open_peer(context, &address, request).await else { return };
             let mut stream = response.into_inner();
             while let Ok(Some(response)) = stream.message().await
                 && lines.send(Ok(response)).await.is_ok()

@@ -45,8 +45,7 @@ fn volumes_of(spec: Option<&types::ServiceSpec>) -> Result<VolumeSpecs, Failure>
     for (place, mount) in mounts.enumerate() {
         let Some(volume) = &mount.volume else { continue };
         let spec = volume_spec_from_pb(volume.clone()).map_err(|error| {
-            let message = format!("field `mounts[{place}].{}`: {}", error.field, error.problem);
-            Failure::new(Code::InvalidField, message)
+            Failure::invalid_field(format!("mounts[{place}].{}", error.field), error.problem)
         })?;
         let names_copies = volume.protection.as_ref().is_some_and(|asked| asked.copies > 0);
         wanted.insert(mount.source.clone(), (spec, names_copies));

@@ -5,7 +5,7 @@ use cluster_model::volume::protection::Form;
 use cluster_model::{NodeId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::restore_volume_request::Source;
-use cluster_wire::{Code, Failure};
+use cluster_wire::Failure;
 
 use super::backups::{beside_others, earlier};
 use super::{btrfs, part_at};
@@ -33,9 +33,9 @@ pub(super) fn restore(
         let is_files = matches!(&from, Earlier::Backup { command, .. } if command.is_empty());
         let is_aside = matches!(from, Earlier::Aside(_));
         if !(is_files || is_aside) || !member.as_volume.is_empty() {
-            let message = "field `partners`: only backups of files and set-aside data are restored as a set, and only \
+            let problem = "only backups of files and set-aside data are restored as a set, and only \
                            into their own volumes; leave it out";
-            return Err(Failure::new(Code::InvalidField, message));
+            return Err(Failure::invalid_field("partners", problem));
         }
         let (at, part) = part_at(state, &member.volume, &member.part)?;
         let form = state.volume(&at.volume).and_then(|volume| volume.next_form(part));

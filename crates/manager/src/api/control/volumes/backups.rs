@@ -57,7 +57,7 @@ pub async fn update_data_settings(
 ) -> Result<pb::UpdateDataSettingsResponse, Failure> {
     let pb::UpdateDataSettingsRequest { backup_to, backup_credentials, volume_copies } = request;
     if volume_copies.is_some_and(|copies| !(1..=2).contains(&copies)) {
-        return Err(Failure::new(Code::InvalidField, "field `volume_copies`: write 1 or 2"));
+        return Err(Failure::invalid_field("volume_copies", "write 1 or 2"));
     }
     if backup_to.is_some() || backup_credentials.is_some() {
         let state = context.read(false).await?.state;
@@ -69,11 +69,11 @@ pub async fn update_data_settings(
         // A path that an earlier release accepted stays valid.
         let is_new = settings.backup_to != state.data_settings().backup_to;
         if let Some(directory) = temporary_directory(&settings.backup_to).filter(|_| is_new) {
-            let message = format!(
-                "field `backup_to`: backups in {directory} would be lost, because systemd deletes a manager's files \
+            let problem = format!(
+                "backups in {directory} would be lost, because systemd deletes a manager's files \
                  there when it stops; choose another directory"
             );
-            return Err(Failure::new(Code::InvalidField, message));
+            return Err(Failure::invalid_field("backup_to", problem));
         }
         // This precedes the first target, so that no worker ever receives the key. It fails while a manager is too old
         // or silent, and the leader then does it later.
@@ -123,7 +123,7 @@ fn check_target(state: &State, settings: &DataSettings) -> Result<(), Failure> {
     }
     Target::new(&settings.backup_to, credentials.unwrap_or_default()).map(drop).map_err(|invalid| {
         let field = if invalid == Invalid::Address { "backup_to" } else { "backup_credentials" };
-        Failure::new(Code::InvalidField, format!("field `{field}`: {invalid}"))
+        Failure::invalid_field(field, invalid)
     })
 }
 
@@ -301,27 +301,33 @@ pub(super) fn earlier(
     state: &State,
     request: &pb::RestoreVolumeRequest,
 ) -> Result<Earlier, Failure> {
-    let invalid = |message: &str| Failure::new(Code::InvalidField, message);
     let backup = match &request.source {
         Some(Source::Snapshot(number)) => return Ok(Earlier::Snapshot(*number)),
         Some(Source::SetAside(number)) => return Ok(Earlier::Aside(*number)),
         Some(Source::Backup(backup)) => backup,
         None => {
-            return Err(invalid("field `source`: name a backup, a snapshot or what was set aside"));
+            return Err(Failure::invalid_field(
+                "source",
+                "name a backup, a snapshot or what was set aside",
+            ));
         }
     };
     if state.data_settings().backup_to.is_empty() {
         return Err(no_target());
     }
     if !(8..=64).contains(&backup.id.len()) || !backup.id.chars().all(|c| c.is_ascii_hexdigit()) {
-        return Err(invalid("field `backup.id`: write one that `clusterctl volume backups` lists"));
+        return Err(Failure::invalid_field(
+            "backup.id",
+            "write one that `clusterctl volume backups` lists",
+        ));
     }
     let own = state.volume(&request.volume).map(|it| &it.spec.protection.restore_command);
     let mut commands = [Some(&request.restore_command), own].into_iter().flatten();
     let command = match is_dump(&backup.method) {
         true => commands.find(|command| !command.is_empty()).cloned().ok_or_else(|| {
-            invalid(
-                "field `restore_command`: this backup is a dump; name the command that reads it",
+            Failure::invalid_field(
+                "restore_command",
+                "this backup is a dump; name the command that reads it",
             )
         })?,
         false => String::new(),

@@ -54,14 +54,11 @@ pub async fn roll_back_data(
     context: &Context,
     request: pb::RollBackDataRequest,
 ) -> Result<pb::RollBackDataResponse, Failure> {
-    let id: ServiceId = request
-        .id
-        .parse()
-        .map_err(|error| Failure::new(Code::InvalidField, format!("field `id`: {error}")))?;
+    let id: ServiceId = request.id.parse().map_err(|error| Failure::invalid_field("id", error))?;
     let view = context.read(false).await?;
     let service =
         view.state.service(id).ok_or_else(|| Failure::not_found("service", &request.id))?;
-    let not_now = |why: String| Failure::new(Code::NotNow, why);
+    let not_now = |why: String| Failure::new(Code::NotNow, why).about_service().about_service();
     // After an automatic rollback there is none before, and only the data is left to go back.
     let went_back = service.rollout.as_ref().filter(|it| it.kind == RolloutKind::Rollback);
     let before = service.previous.or(went_back.map(|rollback| rollback.to));

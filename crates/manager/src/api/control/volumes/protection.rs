@@ -8,7 +8,7 @@ use cluster_model::volume::restoring::{Aside, Snapshot};
 use cluster_model::volume::{Outcome, Part, Volume, VolumeSpec};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::data::{backups, failed_rollback_remedy, why_no_second_copy};
-use cluster_wire::{Code, Failure};
+use cluster_wire::Failure;
 
 use super::node_name;
 use crate::context::Context;
@@ -109,15 +109,15 @@ pub(super) async fn sized(
     let used =
         folders.map(|(part, it)| measured.get(&(name.to_owned(), *part, it.epoch))?.used_bytes);
     let most = used.collect::<Option<Vec<u64>>>().and_then(|used| used.into_iter().max());
-    let refuse = |problem: String| Err(Failure::new(Code::InvalidField, problem));
+    let refuse = |problem: &str| Err(Failure::invalid_field("size", problem));
     match (spec.size_bytes, most) {
-        (0, None) => refuse("field `size`: its data could not be measured; give a size".to_owned()),
+        (0, None) => refuse("its data could not be measured; give a size"),
         (0, Some(most)) => {
             let size_bytes = most.saturating_mul(2).max(1).next_multiple_of(BTRFS_SIZE_MIN);
             Ok(VolumeSpec { size_bytes, ..spec })
         }
         (size, Some(most)) if size.max(BTRFS_SIZE_MIN) < most => {
-            refuse(format!("field `size`: a part holds {} MiB; give more", most >> 20))
+            refuse(&format!("a part holds {} MiB; give more", most >> 20))
         }
         _ => Ok(spec.with_size()),
     }

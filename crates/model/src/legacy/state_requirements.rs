@@ -1,0 +1,46 @@
+//! Determines which of the old formats can hold a state.
+
+use super::requirements::{alert_target_needs_0_4, has_options_of_0_3, spec_needs_0_4};
+use crate::spec::TaskSpec;
+use crate::state::State;
+use crate::volume::Part;
+
+fn part_needs_0_4(part: &Part) -> bool {
+    part.replacement.is_some()
+        || !part.removed_asides.is_empty()
+        || !part.former_backup_target.is_empty()
+        || part.backups.run.iter().any(|run| !run.set.is_empty() || run.awaits_repository)
+        || part.restore.iter().any(|restore| !crate::is_default(&restore.set))
+}
+
+fn task_specs(state: &State) -> impl Iterator<Item = &TaskSpec> {
+    let of_services = state.services().flat_map(|service| {
+        service.revisions.values().map(|revision| &*revision.task).chain([&service.spec.task])
+    });
+    of_services.chain(state.queue().map(|queued| &queued.change.spec().task))
+}
+
+/// Whether 0.3.0 would refuse or lose a part of the state.
+pub(super) fn state_needs_0_4(state: &State) -> bool {
+    let (data, certificates) = (state.data_settings(), state.certificates());
+    task_specs(state).any(spec_needs_0_4)
+        || data.separate_passwords
+        || !data.recoveries_ms.is_empty()
+        || state
+            .monitoring()
+            .alerts
+            .targets
+            .values()
+            .any(|target| alert_target_needs_0_4(&target.spec))
+        || state.volumes().flat_map(|(_, volume)| volume.parts.values()).any(part_needs_0_4)
+        || certificates.next_ca().is_some()
+        || certificates.ca_generation() > 0
+        || !certificates.revocations().is_empty()
+}
+
+/// Whether 0.2.0 cannot decode a task spec of the state.
+pub(super) fn specs_need_0_3(state: &State) -> bool {
+    task_specs(state).any(|spec| {
+        has_options_of_0_3(&spec.container.options) || spec.placement.asks_for_machine_role()
+    })
+}

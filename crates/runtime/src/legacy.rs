@@ -1,0 +1,34 @@
+//! Classifies the refusals of shims, whose protocol carries only text.
+//!
+//! Shims of earlier releases keep running across upgrades, and libcontainer and runc also report errors as text. The phrases
+//! below must therefore not change.
+
+pub(crate) const NOT_IN_IMAGE: &str = "is not in the image, or not in its PATH";
+pub(crate) const NOT_EXECUTABLE: &str = "may not be executed by the container's user";
+pub(crate) const WINDOWS_LINES: &str = "has Windows line endings";
+pub(crate) const INTERPRETER_MISSING: &str = "which is not in the image";
+pub(crate) const CAPABILITY_MISSING: &str = "needs the capability";
+const RUNC_NOT_FOUND: &str = "executable file not found";
+const RUNC_NOT_EXECUTABLE: &str = ": permission denied";
+
+pub(crate) struct RefusalKind {
+    /// The command, or a file that it needs, does not exist.
+    pub is_not_found: bool,
+    /// The command cannot run in this container on any node.
+    pub blames_command: bool,
+    pub is_disk_full: bool,
+}
+
+impl RefusalKind {
+    pub fn from_reason(reason: &str) -> Self {
+        let has = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
+        let is_not_in_path = has(&[NOT_IN_IMAGE, RUNC_NOT_FOUND]);
+        Self {
+            is_not_found: is_not_in_path || has(&["no such file or directory"]),
+            blames_command: is_not_in_path
+                || has(&[NOT_EXECUTABLE, RUNC_NOT_EXECUTABLE])
+                || has(&[WINDOWS_LINES, INTERPRETER_MISSING, CAPABILITY_MISSING]),
+            is_disk_full: has(&["No space left on device"]),
+        }
+    }
+}
