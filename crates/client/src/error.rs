@@ -131,10 +131,7 @@ impl Error {
             ("", None) => format!("the manager answered: {}", status.code()),
             (text, None) => text.to_owned(),
         };
-        // The hint of this code is about services, and would mislead for volumes and secrets.
-        let is_apt = code != Some(Code::NotNow) || message.contains("service");
-        let hint = hint_of(status).filter(|_| is_apt);
-        Self { exit, code, message, causes: Vec::new(), hint }
+        Self { exit, code, message, causes: Vec::new(), hint: hint_of(status) }
     }
 }
 

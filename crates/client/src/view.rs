@@ -26,3 +26,11 @@ pub use self::service::{
 };
 pub use self::task::{TaskView, task_name};
 pub use self::usage::{FailuresView, InUseView, NodeUsageView, ServiceUsageView, TaskUsageView};
+
+cluster_wire::state_fields! {
+    TaskView { desired_state: Desired, observed_state: Observed }
+    RolloutView { kind: RolloutKind, state: RolloutState }
+    RunView { outcome: JobOutcome }
+    NodeView { role: NodeRole, manager_status: ManagerStatus }
+    NodeUsageView { state: NodeState }
+}

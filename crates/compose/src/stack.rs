@@ -219,10 +219,6 @@ pub struct Surroundings<'a> {
     pub services: &'a [pb::Service],
     /// Whether the stack's services that the file no longer has will be removed.
     pub prunes: bool,
-    /// False if a manager is known to be of a release without routes.
-    pub knows_routes: bool,
-    /// The same for Docker sockets.
-    pub serves_docker: bool,
     /// False if a manager is known to be of a release without writable secrets.
     pub allows_writable_secrets: bool,
 }

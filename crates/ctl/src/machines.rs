@@ -7,6 +7,7 @@ use cluster_client::view::NodeView;
 use cluster_client::{Client, Error};
 use cluster_pb::types::v1 as pb;
 use cluster_values::constraint::ON_MANAGERS;
+use cluster_wire::states::{HasState, NodeRole};
 
 const ON_WORKERS: &str = "node.role==worker";
 
@@ -21,7 +22,7 @@ impl Machines {
     pub fn of(nodes: Vec<pb::Node>) -> Self {
         let address = |node: pb::Node| node.description.map(|known| host(&known.address));
         let (managers, workers): (Vec<pb::Node>, Vec<pb::Node>) =
-            nodes.into_iter().partition(|node| node.role == "manager");
+            nodes.into_iter().partition(|node| node.is(NodeRole::Manager));
         let managers: BTreeSet<String> = managers.into_iter().filter_map(address).collect();
         let (beside_managers, elsewhere) =
             workers.into_iter().filter_map(address).partition(|address| managers.contains(address));
@@ -33,14 +34,17 @@ impl Machines {
         self.beside_managers.len() + self.elsewhere.len()
     }
 
-    /// The constraints that ask for a role; none if no node has it. Managers resolve roles. For those before 0.3.0, which
-    /// cannot, it is the addresses of today.
-    pub fn with_role(&self, is_manager: bool, client: &Client) -> Option<Vec<String>> {
-        let by_address = self.by_address(is_manager)?;
-        let role = if is_manager { ON_MANAGERS } else { ON_WORKERS };
-        Some(if client.queues_changes() { vec![role.to_owned()] } else { by_address })
+    /// Returns the constraint that asks for a role, or `None` if no node that runs tasks has it.
+    pub fn with_role(&self, is_manager: bool) -> Option<&'static str> {
+        let (nodes, constraint) = if is_manager {
+            (&self.beside_managers, ON_MANAGERS)
+        } else {
+            (&self.elsewhere, ON_WORKERS)
+        };
+        (!nodes.is_empty()).then_some(constraint)
     }
 
+    /// Returns the constraints that 0.2.0 stored in place of a role.
     pub fn by_address(&self, is_manager: bool) -> Option<Vec<String>> {
         let (these, others, rule) = match is_manager {
             true => (&self.beside_managers, &self.elsewhere, "in"),
@@ -59,22 +63,20 @@ impl Machines {
 /// Refuses a new `node.role==manager` that no node meets: users of Swarm expect every manager to run tasks.
 pub async fn check_roles(
     before: Option<&pb::ServiceSpec>,
-    spec: &mut pb::ServiceSpec,
+    spec: &pb::ServiceSpec,
     client: &mut Client,
 ) -> Result<(), Error> {
-    let place = |spec: &pb::ServiceSpec| {
-        spec.task.as_ref()?.constraints.iter().position(|one| one == ON_MANAGERS)
+    let asks = |spec: &pb::ServiceSpec| {
+        spec.task.iter().flat_map(|task| &task.constraints).any(|one| one == ON_MANAGERS)
     };
-    let (Some(place), None) = (place(spec), before.and_then(place)) else { return Ok(()) };
-    let machines = Machines::of(client.all_nodes(false).await?);
-    let constraints = machines.with_role(true, client).ok_or_else(|| {
-        let message = format!("{ON_MANAGERS}: no manager's machine has a worker, which runs tasks");
-        Error::usage(message).hint(
-            "leave the constraint out, or choose workers with node.hostname==NAME or node.labels.zone==a",
-        )
-    })?;
-    spec.task.get_or_insert_default().constraints.splice(place..=place, constraints);
-    Ok(())
+    let is_new = asks(spec) && !before.is_some_and(asks);
+    if !is_new || Machines::of(client.all_nodes(false).await?).with_role(true).is_some() {
+        return Ok(());
+    }
+    let message = format!("{ON_MANAGERS}: no manager's machine has a worker, which runs tasks");
+    Err(Error::usage(message).hint(
+        "leave the constraint out, or choose workers with node.hostname==NAME or node.labels.zone==a",
+    ))
 }
 
 /// One row for each machine that has one manager and one worker.
@@ -82,11 +84,11 @@ pub fn joined(rows: Vec<NodeView>) -> Vec<NodeView> {
     let mut on: BTreeMap<String, (usize, usize)> = BTreeMap::new();
     for row in &rows {
         let (managers, workers) = on.entry(host(&row.address)).or_default();
-        *if row.role == "manager" { managers } else { workers } += 1;
+        *if row.is(NodeRole::Manager) { managers } else { workers } += 1;
     }
     let is_joined = |row: &NodeView| on.get(&host(&row.address)) == Some(&(1, 1));
     let (managers, mut left): (Vec<NodeView>, Vec<NodeView>) =
-        rows.into_iter().partition(|row| row.role == "manager" && is_joined(row));
+        rows.into_iter().partition(|row| row.is(NodeRole::Manager) && is_joined(row));
     for manager in managers {
         let machine = host(&manager.address);
         let Some(worker) = left.iter_mut().find(|row| host(&row.address) == machine) else {

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
+use cluster_wire::states::{HasState, JobOutcome, Observed};
 
 pub use self::rollout::Before;
 use self::rollout::Moving;
@@ -79,6 +80,8 @@ pub struct Line {
     pub failure: String,
 }
 
+cluster_wire::state_fields! { Line { state: Observed } }
+
 /// What people see.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Picture {
@@ -130,7 +133,7 @@ pub struct Tracker {
     leaving: u32,
     completed: u32,
     /// Of jobs: how the run ended.
-    outcome: String,
+    outcome: Option<JobOutcome>,
     moving: Moving,
     /// When anything moved last: slots that wait for their turn in an update move with the others.
     moved: Instant,
@@ -160,7 +163,7 @@ impl Tracker {
             running: 0,
             leaving: 0,
             completed: 0,
-            outcome: String::new(),
+            outcome: None,
             moving: Moving::new(before),
             moved: now,
             slots: BTreeMap::new(),
@@ -179,7 +182,7 @@ impl Tracker {
         self.wanted = service.desired;
         self.stop_time = stop_time(service.spec.as_ref());
         self.completed = service.completed;
-        self.outcome = service.run.as_ref().map(|run| run.outcome.clone()).unwrap_or_default();
+        self.outcome = service.run.as_ref().and_then(HasState::typed);
         self.moving.observe(service);
         // Of several revisions that run the same, the service counts none as outdated.
         let current = |task: &&pb::Task| {
@@ -194,7 +197,7 @@ impl Tracker {
         let may_end = self.is_job() || self.limits.may_end;
         // A task that completed did what it was for.
         let has_failed =
-            |task: &pb::Task| has_failed(task) && !(may_end && task.observed_state == "complete");
+            |task: &pb::Task| has_failed(task) && !(may_end && task.is(Observed::Complete));
         let known = self.known_failures.get_or_insert_with(|| {
             let before = revision_before == Some(service.revision);
             let ended = tasks.iter().filter(current).filter(|task| before && has_failed(task));
@@ -307,16 +310,16 @@ impl Tracker {
     fn job_verdict(&self, now: Instant) -> ProgressVerdict {
         let mut failures = self.slots.values().rev().map(|slot| slot.last_failure.as_str());
         let last = failures.find(|failure| !failure.is_empty()).map(|last| format!(": {last}"));
-        match self.outcome.as_str() {
-            "succeeded" => ProgressVerdict::Converged,
+        match self.outcome {
+            Some(JobOutcome::Succeeded) => ProgressVerdict::Converged,
             _ if self.limits.only_started && self.slots.values().any(|slot| slot.started) => {
                 ProgressVerdict::Converged
             }
-            "failed" => {
+            Some(JobOutcome::Failed) => {
                 let reason = format!("the job failed{}", last.unwrap_or_default());
                 ProgressVerdict::Failing { reason, ways_on: None }
             }
-            "timed-out" => ProgressVerdict::Failing {
+            Some(JobOutcome::TimedOut) => ProgressVerdict::Failing {
                 reason: "the job ran longer than --max-run-duration allows".to_owned(),
                 ways_on: None,
             },

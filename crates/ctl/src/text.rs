@@ -3,9 +3,7 @@
 use std::fmt::Write as _;
 use std::time::UNIX_EPOCH;
 
-pub use cluster_wire::time::{age, ago};
-
-const DAY_MS: u64 = 24 * 3600 * 1000;
+pub use cluster_wire::time::ago;
 
 /// As Docker writes states: `Running`.
 pub fn capital(text: &str) -> String {
@@ -20,22 +18,6 @@ pub fn until(then_ms: u64, now_ms: u64) -> String {
         0 => "now".to_owned(),
         seconds => {
             format!("in {}", humantime::format_duration(std::time::Duration::from_secs(seconds)))
-        }
-    }
-}
-
-/// A duration as flags write it. Days are its largest unit: a month has no length that people agree on.
-pub fn span(ms: u64) -> String {
-    let short = |ms: u64| {
-        let text = humantime::format_duration(std::time::Duration::from_millis(ms)).to_string();
-        text.replace(' ', "")
-    };
-    match (ms / DAY_MS, ms % DAY_MS) {
-        (0, rest) => short(rest),
-        (days, rest) => {
-            let plural = if days == 1 { "" } else { "s" };
-            let rest = if rest == 0 { String::new() } else { short(rest) };
-            format!("{days}day{plural}{rest}")
         }
     }
 }
@@ -105,10 +87,6 @@ mod tests {
         assert_eq!(until(17_000, 1_500), "in 16s");
         assert_eq!(until(1_000, 1_500), "now");
         assert_eq!(until(3_661_000, 0), "in 1h 1m 1s");
-        assert_eq!(span(90_500), "1m30s500ms");
-        assert_eq!(span(0), "0s");
-        assert_eq!(span(90 * DAY_MS), "90days");
-        assert_eq!(span(DAY_MS + 3_600_000), "1day1h");
     }
 
     #[test]

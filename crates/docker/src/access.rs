@@ -3,6 +3,7 @@
 mod visit;
 
 use cluster_model::spec::DOCKER_API_SCOPES;
+use cluster_wire::legacy::without_check_output;
 use http::StatusCode;
 
 pub use self::visit::{Answer, Grants, TaskSocket, Visit};
@@ -93,11 +94,7 @@ impl Rights {
     /// The message of a task or rollout as the caller may see it. After the exit code of a failed check stands what that
     /// printed, which can hold the values of variables.
     pub fn message<'a>(&self, message: &'a str) -> &'a str {
-        let ends = ["exit code ", "killed by signal "].into_iter().filter_map(|words| {
-            let start = message.find(words)?;
-            Some(start + message[start..].find(": ")?)
-        });
-        ends.min().filter(|_| self.scope == Scope::Discover).map_or(message, |end| &message[..end])
+        if self.scope == Scope::Discover { without_check_output(message) } else { message }
     }
 
     /// `KEY=VALUE` as the caller may see it.

@@ -36,7 +36,7 @@ impl Error {
 }
 
 impl From<Failure> for Error {
-    fn from(Failure { code, message }: Failure) -> Self {
+    fn from(Failure { code, message, .. }: Failure) -> Self {
         let status = match code {
             Code::VersionMoved => return Self::out_of_sequence(),
             Code::NameTaken => {

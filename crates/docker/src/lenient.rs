@@ -2,6 +2,8 @@
 //!
 //! Structures need `#[serde(default)]`, and cannot use `flatten`. An error names the path of its field.
 
+use std::cell::Cell;
+
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Visitor};
 use serde_json::Value;
@@ -9,24 +11,27 @@ use serde_json::Value;
 use crate::error::Error;
 
 pub fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
-    let field = Field { value, path: String::new() };
+    let is_located = Cell::new(false);
+    let field = Field { value, path: String::new(), is_located: &is_located };
     T::deserialize(field).map_err(|error| Error::invalid(error.to_string()))
 }
 
 struct Field<'a> {
     value: &'a Value,
     path: String,
+    /// Whether a field has already added its path to the error.
+    is_located: &'a Cell<bool>,
 }
 
 impl<'a> Field<'a> {
     fn below(&self, name: &str, value: &'a Value) -> Self {
         let dot = if self.path.is_empty() || name.starts_with('[') { "" } else { "." };
-        Self { value, path: format!("{}{dot}{name}", self.path) }
+        Self { value, path: format!("{}{dot}{name}", self.path), is_located: self.is_located }
     }
 
     /// The innermost field names itself; those around it pass the error on.
     fn named(&self, error: serde_json::Error) -> serde_json::Error {
-        match self.path.is_empty() || error.to_string().starts_with("field ") {
+        match self.path.is_empty() || self.is_located.replace(true) {
             true => error,
             false => serde_json::Error::custom(format!("field {}: {error}", self.path)),
         }

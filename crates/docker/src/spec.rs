@@ -21,6 +21,7 @@ use cluster_model::network::Range;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::{Network, StoredFile};
 use cluster_pb::types::v1 as pb;
+use cluster_wire::states::{HasState, RolloutKind, RolloutState};
 use serde_json::{Value, json};
 
 pub use self::complete::with_defaults;
@@ -78,7 +79,7 @@ pub fn present(service: &pb::Service, networks: &[Network]) -> Spec {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let mut shown = task.map(|task| with_task(service, task, networks)).unwrap_or_default();
     // A rollback leaves the labels, and the next deploy of the same file would take the older image for its own.
-    if service.rollout.as_ref().is_some_and(|rollout| rollout.kind == "rollback")
+    if service.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutKind::Rollback))
         && let Some(noted) = shown.labels.get_mut(STACK_IMAGE_LABEL)
         && let Some(container) = &shown.task_template.container_spec
     {
@@ -144,7 +145,7 @@ pub fn was_scaled_while_paused(service: &pb::Service) -> bool {
 }
 
 fn is_paused(rollout: &pb::Rollout) -> bool {
-    !matches!(rollout.state.as_str(), "running" | "completed")
+    !rollout.is_any(&[RolloutState::Running, RolloutState::Completed])
 }
 
 /// With the length of its subnet. One address without it makes Prometheus lose all targets.

@@ -94,8 +94,6 @@ fn read(application: &Application, root: &Node) -> Result<Stack, Problem> {
         volumes: &BTreeSet::new(),
         services: &[],
         prunes: false,
-        knows_routes: true,
-        serves_docker: true,
         allows_writable_secrets: true,
     };
     stack::read(root, &around)

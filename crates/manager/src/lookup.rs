@@ -163,7 +163,7 @@ fn by_prefix<T>(
         );
         let meant = !text.is_empty() && found.next().is_some();
         return Err(match meant {
-            true => Failure::new(Code::NotFound, message),
+            true => Failure { message, ..Failure::not_found(kind, text) },
             false => Failure::not_found(kind, text),
         });
     }

@@ -8,6 +8,7 @@ use cluster_pb::dispatcher::v1 as pb;
 
 use crate::held::HeldTask;
 use crate::spec::{refuse, task_spec_to_pb};
+use crate::states::StateName;
 use crate::{DecodeError, conditions};
 
 /// Longest text of a report that is kept.
@@ -110,31 +111,10 @@ pub fn report_to_pb(report: &StatusReport) -> pb::TaskReport {
 }
 
 pub fn desired_from_str(text: &str) -> Result<Desired, DecodeError> {
-    Ok(match text {
-        "ready" => Desired::Ready,
-        "running" => Desired::Running,
-        "complete" => Desired::Complete,
-        "shutdown" => Desired::Shutdown,
-        "remove" => Desired::Remove,
-        _ => return Err(refuse("desired_state", format!("`{text}` is unknown"))),
-    })
+    Desired::from_name(text).ok_or_else(|| refuse("desired_state", format!("`{text}` is unknown")))
 }
 
 pub fn observed_from_str(text: &str) -> Result<Observed, DecodeError> {
-    Ok(match text {
-        "new" => Observed::New,
-        "pending" => Observed::Pending,
-        "assigned" => Observed::Assigned,
-        "accepted" => Observed::Accepted,
-        "preparing" => Observed::Preparing,
-        "ready" => Observed::Ready,
-        "starting" => Observed::Starting,
-        "running" => Observed::Running,
-        "complete" => Observed::Complete,
-        "shutdown" => Observed::Shutdown,
-        "failed" => Observed::Failed,
-        "rejected" => Observed::Rejected,
-        "lost" => Observed::Lost,
-        _ => return Err(refuse("observed_state", format!("`{text}` is unknown"))),
-    })
+    Observed::from_name(text)
+        .ok_or_else(|| refuse("observed_state", format!("`{text}` is unknown")))
 }

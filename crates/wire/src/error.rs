@@ -3,16 +3,21 @@
 //! One table; each code has a heading in docs/errors.md, and a test pairs the two.
 
 use std::borrow::Cow;
+use std::fmt::Display;
 
 use cluster_model::Refusal;
 use cluster_model::validate::Invalid;
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
 
+use crate::legacy;
+
 const CODE_KEY: &str = "cluster-error-code";
 const HINT_KEY: &str = "cluster-error-hint";
-const NO_RPC: &str = "there is no RPC ";
-const HAS_NO: &str = "this cluster has no ";
+const FIELD_KEY: &str = "cluster-error-field";
+const KIND_KEY: &str = "cluster-error-kind";
+const RPC_KEY: &str = "cluster-error-rpc";
+const MAX_METADATA_BYTES: usize = 512;
 
 macro_rules! codes {
     ($($name:ident = $text:literal, $grpc:ident, $retry:literal, $hint:literal;)*) => {
@@ -105,44 +110,99 @@ pub const LISTS: [(&str, &str); 13] = [
 pub struct Failure {
     pub code: Code,
     pub message: String,
+    pub subject: Option<Subject>,
+}
+
+/// What a failure is about. It travels in the metadata of the status, so that programs need not parse the message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// The path of a field of the request.
+    Field(String),
+    /// The kind of object that is missing or in the wrong state, such as `service`.
+    Kind(String),
+    /// The name of an RPC that the manager does not implement.
+    Rpc(String),
 }
 
 impl Failure {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), subject: None }
+    }
+
+    /// The form of the message is a stable part of the API; see [`split_field`].
+    pub fn invalid_field(field: impl Display, problem: impl Display) -> Self {
+        let failure = Self::new(Code::InvalidField, format!("field `{field}`: {problem}"));
+        failure.about(Subject::Field(field.to_string()))
     }
 
     pub fn not_found(kind: &str, name: &str) -> Self {
         let shown: String = name.chars().take(80).collect();
-        Self::new(Code::NotFound, format!("{HAS_NO}{kind} `{shown}`"))
+        let failure = Self::new(Code::NotFound, format!("this cluster has no {kind} `{shown}`"));
+        failure.about(Subject::Kind(kind.to_owned()))
+    }
+
+    /// Marks a [`Code::NotNow`] as caused by the state of a service, which adds the hint to inspect the service.
+    #[must_use]
+    pub fn about_service(self) -> Self {
+        if self.code == Code::NotNow { self.about(Subject::Kind("service".into())) } else { self }
+    }
+
+    fn about(self, subject: Subject) -> Self {
+        Self { subject: Some(subject), ..self }
+    }
+
+    /// Returns the failure that a status carries, if it came from one of our managers.
+    pub fn from_status(status: &Status) -> Option<Self> {
+        let entry = |key| status.metadata().get(key)?.to_str().ok().map(str::to_owned);
+        let code = entry(CODE_KEY)?;
+        let code = Code::ALL.iter().copied().find(|known| known.as_str() == code)?;
+        let subject = (entry(FIELD_KEY).map(Subject::Field))
+            .or_else(|| entry(KIND_KEY).map(Subject::Kind))
+            .or_else(|| entry(RPC_KEY).map(Subject::Rpc))
+            .or_else(|| legacy::subject(code, status.message()));
+        // Early releases reported an unknown RPC as NotFound, which a caller that removes something takes for success.
+        let code = if matches!(subject, Some(Subject::Rpc(_))) { Code::OlderManager } else { code };
+        Some(Self { code, message: status.message().to_owned(), subject })
     }
 
     /// What to do next; empty when the message says it all.
     fn hint(&self) -> Cow<'static, str> {
-        let list = self.missing_kind().and_then(|kind| LISTS.iter().find(|(of, _)| *of == kind));
-        match list {
-            Some((_, command)) => format!("`{command}` lists what there is").into(),
-            None => self.code.hint().into(),
+        let list = match &self.subject {
+            Some(Subject::Kind(kind)) => LISTS.iter().find(|(listed, _)| listed == kind),
+            _ => None,
+        };
+        match (self.code, list) {
+            (Code::NotFound, Some((_, command))) => {
+                format!("`{command}` lists what there is").into()
+            }
+            // The hint of this code is about services, and would mislead for volumes and secrets.
+            (Code::NotNow, None) => "".into(),
+            (code, _) => code.hint().into(),
         }
     }
+}
 
-    /// Said here, or by `apply`.
-    fn missing_kind(&self) -> Option<&str> {
-        let missing = self.message.strip_prefix(HAS_NO).filter(|_| self.code == Code::NotFound)?;
-        let (kind, _) = missing.strip_prefix("such ").unwrap_or(missing).split_once('`')?;
-        Some(kind.trim_end_matches([':', ' ']))
-    }
+/// Splits a message of [`Failure::invalid_field`] into the field and the problem. This serves callers that only have
+/// the message, because the error type of the crate `client` is stable and has no place for a [`Subject`].
+pub fn split_field(message: &str) -> Option<(&str, &str)> {
+    let (field, rest) = strip_field(message)?;
+    Some((field, rest.strip_prefix(": ")?))
+}
+
+/// Splits any message that begins with a field, such as that of [`Code::Immutable`], into the field and the rest.
+pub fn strip_field(message: &str) -> Option<(&str, &str)> {
+    message.strip_prefix("field `")?.split_once('`')
 }
 
 impl From<Invalid> for Failure {
     fn from(invalid: Invalid) -> Self {
-        Failure::new(Code::InvalidField, invalid.to_string())
+        Failure::invalid_field(invalid.field, invalid.problem)
     }
 }
 
 impl From<crate::DecodeError> for Failure {
     fn from(error: crate::DecodeError) -> Self {
-        Failure::new(Code::InvalidField, error.to_string())
+        Failure::invalid_field(error.field, error.problem)
     }
 }
 
@@ -168,18 +228,36 @@ impl From<Refusal> for Failure {
             Refusal::CaNotNow(_) => Code::CaNotNow,
             Refusal::AlreadyBootstrapped | Refusal::NotBootstrapped => Code::Bootstrapped,
         };
-        Failure::new(code, refusal.to_string())
+        let message = refusal.to_string();
+        let subject = match refusal {
+            Refusal::NotFound { kind, .. } => Some(Subject::Kind(kind)),
+            Refusal::Immutable { field } | Refusal::Invalid(Invalid { field, .. }) => {
+                Some(Subject::Field(field))
+            }
+            _ => None,
+        };
+        Failure { code, message, subject }
     }
 }
 
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
-        let hint = MetadataValue::try_from(&*failure.hint()).ok().filter(|hint| !hint.is_empty());
+        let hint = failure.hint();
+        let subject = failure.subject.as_ref().map(|subject| match subject {
+            Subject::Field(path) => (FIELD_KEY, path.as_str()),
+            Subject::Kind(kind) => (KIND_KEY, kind.as_str()),
+            Subject::Rpc(name) => (RPC_KEY, name.as_str()),
+        });
         let mut status = Status::new(failure.code.grpc(), failure.message);
-        let metadata = status.metadata_mut();
-        metadata.insert(CODE_KEY, MetadataValue::from_static(failure.code.as_str()));
-        if let Some(hint) = hint {
-            metadata.insert(HINT_KEY, hint);
+        let entries = [(CODE_KEY, failure.code.as_str()), (HINT_KEY, &*hint)];
+        for (key, text) in entries.into_iter().chain(subject) {
+            // A path can contain a key that the user chose, of any length and with any characters.
+            if let Ok(value) = MetadataValue::try_from(text)
+                && text.is_ascii()
+                && (1..=MAX_METADATA_BYTES).contains(&text.len())
+            {
+                status.metadata_mut().insert(key, value);
+            }
         }
         status
     }
@@ -187,18 +265,17 @@ impl From<Failure> for Status {
 
 /// The stable code that a status carries, if it came from one of our managers.
 pub fn code_of(status: &Status) -> Option<Code> {
-    let text = status.metadata().get(CODE_KEY)?.to_str().ok()?;
-    match Code::ALL.iter().copied().find(|code| code.as_str() == text) {
-        // So earlier releases said it, and a caller that removes something would take it for done.
-        Some(Code::NotFound) if status.message().starts_with(NO_RPC) => Some(Code::OlderManager),
-        code => code,
-    }
+    Failure::from_status(status).map(|failure| failure.code)
 }
 
 /// The hint that a status carries.
 pub fn hint_of(status: &Status) -> Option<String> {
-    match code_of(status) {
-        Some(Code::OlderManager) => Some(Code::OlderManager.hint().to_owned()),
+    match Failure::from_status(status) {
+        Some(Failure { code: Code::OlderManager, .. }) => {
+            Some(Code::OlderManager.hint().to_owned())
+        }
+        // Managers before 0.4.0 sent the hint about services with every error of this code.
+        Some(Failure { code: Code::NotNow, subject: None, .. }) => None,
         _ => status.metadata().get(HINT_KEY)?.to_str().ok().map(str::to_owned),
     }
 }
@@ -206,13 +283,17 @@ pub fn hint_of(status: &Status) -> Option<String> {
 /// A call that the manager does not know, by its path.
 pub fn no_rpc(path: &str) -> Failure {
     let shown: String = path.chars().take(120).collect();
-    Failure::new(Code::OlderManager, format!("{NO_RPC}`{shown}` here"))
+    let name = shown.rsplit('/').next().unwrap_or_default().to_owned();
+    Failure::new(Code::OlderManager, format!("there is no RPC `{shown}` here"))
+        .about(Subject::Rpc(name))
 }
 
 /// The name of the call that a manager does not know.
-pub fn missing_rpc(status: &Status) -> Option<&str> {
-    let (path, _) = status.message().strip_prefix(NO_RPC)?.strip_prefix('`')?.split_once('`')?;
-    path.rsplit('/').next()
+pub fn missing_rpc(status: &Status) -> Option<String> {
+    match Failure::from_status(status)?.subject? {
+        Subject::Rpc(name) => Some(name),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -248,6 +329,29 @@ mod tests {
     }
 
     #[test]
+    fn subject_survives_the_wire_whatever_the_message_is() {
+        let not_now = Failure::new(Code::NotNow, "").about_service();
+        let invalid = Failure::invalid_field("ports[0]", "is taken");
+        assert_eq!(split_field(&invalid.message), Some(("ports[0]", "is taken")));
+        for failure in [invalid, Failure::not_found("node", "a"), no_rpc("/a.B/C"), not_now] {
+            let sent = Failure { message: "reworded".into(), ..failure };
+            assert_eq!(Failure::from_status(&sent.clone().into()), Some(sent));
+        }
+    }
+
+    #[test]
+    fn hint_to_inspect_a_service_is_given_only_for_services() {
+        let not_now = |message| Failure::new(Code::NotNow, message);
+        assert!(hint_of(&not_now("no rollout").about_service().into()).is_some());
+        assert_eq!(hint_of(&not_now("volume is moving").into()), None);
+        for (message, has_hint) in [("service `a` has no rollout", true), ("a/1 moves", false)] {
+            let mut from_0_3 = Status::from(not_now(message));
+            from_0_3.metadata_mut().insert(HINT_KEY, MetadataValue::from_static("inspect"));
+            assert_eq!(hint_of(&from_0_3).is_some(), has_hint);
+        }
+    }
+
+    #[test]
     fn whoever_names_something_unknown_is_told_what_lists_it() {
         let hint = |failure: Failure| hint_of(&failure.into()).expect("a hint");
         for (kind, list) in LISTS {
@@ -269,7 +373,7 @@ mod tests {
         for code in [Code::NotFound, Code::OlderManager] {
             let status: Status = Failure::new(code, said.clone()).into();
             assert_eq!(code_of(&status), Some(Code::OlderManager));
-            assert_eq!(missing_rpc(&status), Some("ListVolumes"));
+            assert_eq!(missing_rpc(&status).as_deref(), Some("ListVolumes"));
             assert!(hint_of(&status).is_some_and(|hint| hint.contains("upgrade")));
         }
         let gone: Status = Failure::not_found("volume", "data").into();

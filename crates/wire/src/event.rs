@@ -3,7 +3,7 @@
 use cluster_model::event::{Cursor, Event, Happened, Kind};
 use cluster_pb::control::v1 as pb;
 
-use crate::{Code, Failure};
+use crate::Failure;
 
 /// Values of one condition.
 const VALUES_MAX: usize = 100;
@@ -42,7 +42,7 @@ pub struct Query {
 impl Query {
     pub fn new(asked: pb::EventQuery) -> Result<Self, Failure> {
         let invalid = |field: &str, problem: &str| {
-            Failure::new(Code::InvalidField, format!("field `events.{field}`: {problem}"))
+            Failure::invalid_field(format_args!("events.{field}"), problem)
         };
         let lists = [
             ("services", &asked.services),

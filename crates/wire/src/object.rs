@@ -4,12 +4,11 @@ use std::net::Ipv4Addr;
 
 use cluster_model::endpoint::{Backend, ServiceEndpoints};
 use cluster_model::id::NetworkId;
-use cluster_model::node::{Availability, Generic, NodeDescription, NodeState};
+use cluster_model::node::{Availability, Generic, NodeDescription};
 use cluster_model::service::Event;
 use cluster_model::spec::{Mode, PortSpec};
 use cluster_model::{
-    Desired, JobOutcome, JobRun, Node, Observed, Reason, Revision, Rollout, RolloutKind,
-    RolloutState, Service, State, Task,
+    Desired, JobRun, Node, Observed, Reason, Revision, Rollout, Service, State, Task,
 };
 use cluster_pb::dispatcher::v1 as dispatcher;
 use cluster_pb::types::v1 as pb;
@@ -19,6 +18,7 @@ use crate::ingress::routing_to_pb;
 use crate::spec::{
     ports, refuse, resources_from_pb, resources_to_pb, service_spec_to_pb, task_spec_to_pb,
 };
+use crate::states::{NodeRole, StateName};
 
 /// Kinds of generic resources that one node may have.
 const GENERIC_KINDS_MAX: usize = 64;
@@ -129,19 +129,8 @@ pub fn event(event: &Event) -> pb::Event {
 
 fn rollout(rollout: &Rollout, message: &str) -> pb::Rollout {
     pb::Rollout {
-        kind: match rollout.kind {
-            RolloutKind::Update => "update",
-            RolloutKind::Rollback => "rollback",
-        }
-        .to_owned(),
-        state: match rollout.state {
-            RolloutState::Running => "running",
-            RolloutState::AwaitingPromotion => "awaiting-promotion",
-            RolloutState::PausedByUser => "paused-by-user",
-            RolloutState::Paused => "paused",
-            RolloutState::Completed => "completed",
-        }
-        .to_owned(),
+        kind: rollout.kind.name().to_owned(),
+        state: rollout.state.name().to_owned(),
         from: rollout.from,
         to: rollout.to,
         started_at_ms: rollout.started_at_ms,
@@ -158,13 +147,7 @@ fn job_run(run: JobRun) -> pb::JobRun {
     pb::JobRun {
         started_at_ms: run.started_at_ms,
         finished_at_ms: run.finished_at_ms,
-        outcome: match run.outcome {
-            JobOutcome::Unfinished => "unfinished",
-            JobOutcome::Succeeded => "succeeded",
-            JobOutcome::Failed => "failed",
-            JobOutcome::TimedOut => "timed-out",
-        }
-        .to_owned(),
+        outcome: run.outcome.name().to_owned(),
     }
 }
 
@@ -217,6 +200,7 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
         message,
         error,
         reason: task.reason.to_string(),
+        restarts_exhausted: Some(task.reason == Reason::Exhausted),
         exit_code: task.status.details.exit_code,
         oom: task.status.oom,
         started_at_ms: task.status.started_at_ms,
@@ -250,15 +234,15 @@ pub fn node(state: &State, node: &Node) -> pb::Node {
         version: node.version,
         name: node.name.clone(),
         created_at_ms: node.created_at_ms,
-        availability: availability_to_str(node.spec.availability).to_owned(),
+        availability: node.spec.availability.name().to_owned(),
         labels: node.spec.labels.clone(),
-        state: node_state_to_str(node.state).to_owned(),
+        state: node.state.name().to_owned(),
         message: node.message.to_string(),
         state_since_ms: node.state_since_ms,
         description: Some(description_to_pb(&node.description)),
         reserved: Some(resources_to_pb(usage.reserved)),
         tasks: usage.tasks,
-        role: "worker".to_owned(),
+        role: NodeRole::Worker.name().to_owned(),
         manager_status: String::new(),
         drain_deadline_ms: match node.spec.availability {
             Availability::Drain => node.spec.drain.deadline_at_ms.unwrap_or(0),
@@ -269,21 +253,9 @@ pub fn node(state: &State, node: &Node) -> pb::Node {
     }
 }
 
-pub fn availability_to_str(availability: Availability) -> &'static str {
-    match availability {
-        Availability::Active => "active",
-        Availability::Pause => "pause",
-        Availability::Drain => "drain",
-    }
-}
-
 pub fn availability_from_str(text: &str) -> Result<Availability, DecodeError> {
-    match text {
-        "active" => Ok(Availability::Active),
-        "pause" => Ok(Availability::Pause),
-        "drain" => Ok(Availability::Drain),
-        _ => Err(refuse("availability", "is unknown; use active, pause or drain")),
-    }
+    Availability::from_name(text)
+        .ok_or_else(|| refuse("availability", "is unknown; use active, pause or drain"))
 }
 
 pub fn description_to_pb(description: &NodeDescription) -> pb::NodeDescription {
@@ -388,13 +360,5 @@ pub fn backend(backend: &Backend) -> dispatcher::Backend {
         node_id: backend.node.to_string(),
         address: backend.address.clone(),
         mesh_port: backend.mesh_port.into(),
-    }
-}
-
-pub fn node_state_to_str(state: NodeState) -> &'static str {
-    match state {
-        NodeState::Unknown => "unknown",
-        NodeState::Ready => "ready",
-        NodeState::Down => "down",
     }
 }

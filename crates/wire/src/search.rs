@@ -3,7 +3,7 @@
 use cluster_pb::control::v1 as pb;
 use regex::bytes::{Regex, RegexBuilder};
 
-use crate::{Code, Failure};
+use crate::Failure;
 
 const PATTERN_BYTES_MAX: usize = 1024;
 /// Matching takes at most the length of a line times the size of the compiled pattern.
@@ -14,7 +14,7 @@ pub const CONTEXT_MAX: u32 = 1000;
 /// Checks a search and compiles its pattern; `None`: all lines match.
 pub fn pattern(search: &pb::LogSearch) -> Result<Option<Regex>, Failure> {
     let refuse = |field: &str, problem: &str| {
-        Failure::new(Code::InvalidField, format!("field `search.{field}`: {problem}"))
+        Failure::invalid_field(format_args!("search.{field}"), problem)
     };
     for (field, lines) in
         [("lines_before", search.lines_before), ("lines_after", search.lines_after)]

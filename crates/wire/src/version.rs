@@ -29,7 +29,7 @@ pub fn check(requirement: &VersionRequirement, manager: ClusterVersion) -> Resul
     // Managers name the fields of a service relative to its container, too.
     let field = requirement.path.rsplit("task.container.").next().unwrap_or_default();
     let problem = "the managers are of an earlier release, which does not know this; leave it out until they are upgraded";
-    Err(Failure::new(Code::OlderManager, format!("field `{field}`: {problem}")))
+    Err(Failure { code: Code::OlderManager, ..Failure::invalid_field(field, problem) })
 }
 
 #[cfg(test)]

@@ -3,12 +3,14 @@
 
 mod remedies;
 
+use cluster_input::duration;
 use cluster_model::alerts::{Warning, WarningKind as Kind};
 use cluster_pb::control::v1::{
     self as pb, GetDataSettingsResponse, Volume, VolumePart, WorkOutcome,
 };
 
-use crate::time::{age, ago};
+use crate::states::{CopyStatus, HasState};
+use crate::time::ago;
 pub use remedies::{for_missing_copy, for_stalled_copy};
 
 /// One node that is down may concern hundreds of parts.
@@ -114,7 +116,7 @@ fn given(text: &str) -> Option<&str> {
 }
 
 fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Check {
-    let whole = part.second.as_ref().filter(|second| second.state != "filling");
+    let whole = part.second.as_ref().filter(|second| !second.is(CopyStatus::Filling));
     if part.lost && !part.restoring && !whole.is_some_and(|second| second.takes_over) {
         let way = match (whole, part.backups.as_ref().and_then(|backups| backups.last.as_ref())) {
             (Some(_), _) => {
@@ -152,10 +154,13 @@ fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Check {
         None => String::new(),
     };
     let remedy = for_stalled_copy(node);
-    let text = match second.state.as_str() {
+    let text = match second.typed() {
         _ if second.takes_over => None,
-        "late" => {
-            let old = second.age_ms.map(|ms| format!(", {} old", age(ms))).unwrap_or_default();
+        Some(CopyStatus::Late) => {
+            let old = second
+                .age_ms
+                .map(|ms| format!(", {} old", duration::rounded(ms)))
+                .unwrap_or_default();
             let way = match part.node_down {
                 true => format!(
                     "; its home is down: `clusterctl volume takeover --accept-loss {shown}`"
@@ -168,11 +173,11 @@ fn of_copies(volume: &Volume, shown: &str, part: &VolumePart) -> Check {
             };
             Some(format!("its second copy on {node} is late{old}{why}{way}"))
         }
-        "filling" if part.node_down => Some(format!(
+        Some(CopyStatus::Filling) if part.node_down => Some(format!(
             "its home is down, and its second copy on {node} is not whole; wait for the home, or switch \
              it off and restore a backup with `clusterctl volume restore {shown} --home-is-off`"
         )),
-        "filling" if !why.is_empty() => {
+        Some(CopyStatus::Filling) if !why.is_empty() => {
             Some(format!("its second copy on {node} is not whole{why}; {remedy}"))
         }
         _ if second.node_down => {

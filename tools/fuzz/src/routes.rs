@@ -36,8 +36,6 @@ pub fn traefik(data: &[u8]) {
         volumes: &BTreeSet::new(),
         services: &[],
         prunes: false,
-        knows_routes: true,
-        serves_docker: true,
         allows_writable_secrets: true,
     };
     for member in stack::read(&loaded.root, &around).expect("labels are never refused").services {

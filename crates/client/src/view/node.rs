@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster_model::node::NodeDescription;
+use cluster_model::legacy::messages::NoticeKind;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 use serde::Serialize;
@@ -68,14 +68,14 @@ impl From<pb::GenericResource> for GenericView {
 impl NodeView {
     /// Why the node takes no new tasks although it is ready.
     pub fn trouble(&self) -> Option<&str> {
-        let mut told =
-            self.notices.iter().filter_map(|notice| notice.strip_prefix(NodeDescription::TROUBLE));
-        told.next().filter(|_| !self.healthy)
+        NoticeKind::Unhealthy.find(&self.notices).filter(|_| !self.healthy)
     }
 
     /// The notice of a panic that one of the node's processes had in the last 24 hours.
     pub fn panic(&self) -> Option<&str> {
-        self.notices.iter().map(String::as_str).find(|it| it.starts_with(NodeDescription::PANIC))
+        let is_panic =
+            |notice: &&String| NoticeKind::Panic.find(std::slice::from_ref(notice)).is_some();
+        self.notices.iter().find(is_panic).map(String::as_str)
     }
 }
 

@@ -169,11 +169,6 @@ fn add_socket(
     container: &mut pb::ContainerSpec,
     objects: &Objects<'_>,
 ) -> String {
-    if !objects.serves_docker() {
-        return "left out: there is no Docker on the nodes to talk to; what reads labels or starts \
-                containers through it finds nothing"
-            .to_owned();
-    }
     if objects.stays_without_socket(service) {
         return format!(
             "left out, because the service already runs without a Docker socket; to give it one, add \

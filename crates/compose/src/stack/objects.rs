@@ -118,10 +118,6 @@ impl<'a> Objects<'a> {
         std::mem::take(&mut self.missing)
     }
 
-    pub fn serves_docker(&self) -> bool {
-        self.around.serves_docker
-    }
-
     pub fn allows_writable_secrets(&self) -> bool {
         self.around.allows_writable_secrets
     }

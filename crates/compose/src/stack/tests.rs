@@ -28,8 +28,6 @@ fn surroundings(folder: &Path) -> Surroundings<'_> {
         volumes: &NO_VOLUMES,
         services: &[],
         prunes: false,
-        knows_routes: true,
-        serves_docker: true,
         allows_writable_secrets: true,
     }
 }

@@ -77,7 +77,7 @@ pub fn translate(whole: &Part<'_>, stack: &Stack, around: &Surroundings<'_>) -> 
         (Choice::Unsaid, Some(proxy)) => reason_to_keep(&proxies, proxy, around, uses_routes),
         _ => None,
     };
-    if let Some(why) = obstacle.or_else(|| in_the_way(stack, &staying, around, choice)) {
+    if let Some(why) = obstacle.or_else(|| in_the_way(stack, &staying, choice)) {
         let effect = format!("Traefik's labels make no routes: {why}");
         return match has_routers {
             true => untouched(Notice { at: String::new(), effect }),
@@ -162,17 +162,9 @@ fn reason_to_keep(
 }
 
 /// Why the cluster cannot serve routes after this deploy. With `replace`, the deploy is refused for that instead.
-fn in_the_way(
-    stack: &Stack,
-    staying: &[&pb::Service],
-    around: &Surroundings<'_>,
-    choice: Choice,
-) -> Option<String> {
+fn in_the_way(stack: &Stack, staying: &[&pb::Service], choice: Choice) -> Option<String> {
     if choice == Choice::Replace {
         return None;
-    }
-    if !around.knows_routes {
-        return Some("a manager is of a release without routes".to_owned());
     }
     let of_file = stack.services.iter().filter(|member| !is_traefik(&member.spec));
     let of_file = of_file.map(|member| (&member.spec, Share::wanted_by(member)));

@@ -5,6 +5,7 @@ use cluster_client::{Client, Error};
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{ExplainRequest, ExplainResponse};
 use cluster_wire::Code;
+use cluster_wire::states::{HasState, Observed};
 
 use crate::commands::service::images::{advice, lacks_image};
 use crate::commands::service::ls::replicas;
@@ -167,7 +168,7 @@ fn slot(slot: &SlotView, service: &str, now: u64) -> Vec<String> {
         None => lines.push(format!("{service}.{} has no task", slot.slot)),
     }
     // Why others do not run yet is the verdict's.
-    let running = slot.task.as_ref().filter(|task| task.observed_state == "running");
+    let running = slot.task.as_ref().filter(|task| task.is(Observed::Running));
     if let Some(task) = running.filter(|task| !task.message.is_empty()) {
         lines.push(format!("  but:    {}", one_line(&task.message)));
     }

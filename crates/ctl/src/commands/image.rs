@@ -9,6 +9,7 @@ use clap::Subcommand;
 use cluster_client::Error;
 use cluster_pb::control::v1::NodeImages;
 use cluster_pb::types::v1::Node;
+use cluster_wire::states::{HasState, NodeRole, NodeState};
 
 use crate::invocation::Invocation;
 
@@ -44,7 +45,7 @@ async fn tell_left_out(invocation: &mut Invocation, only: Option<&str>) {
     // What was asked for is done; this only explains it.
     let Ok(mut client) = invocation.client() else { return };
     let Ok(nodes) = client.all_nodes(false).await else { return };
-    let is_away = |node: &&Node| node.role == "worker" && node.state != "ready";
+    let is_away = |node: &&Node| node.is(NodeRole::Worker) && !node.is(NodeState::Ready);
     let away: Vec<&str> = nodes.iter().filter(is_away).map(|node| node.name.as_str()).collect();
     let (named, more) = away.split_at(away.len().min(NAMED));
     let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };

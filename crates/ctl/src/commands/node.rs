@@ -10,6 +10,7 @@ mod update;
 
 use clap::Subcommand;
 use cluster_client::Error;
+use cluster_wire::states::{HasState, NodeRole};
 
 pub use self::inspect::{Args as Inspect, run as inspect};
 use crate::commands::top;
@@ -51,7 +52,7 @@ pub async fn run(verb: &Verb, invocation: &mut Invocation) -> Result<(), Error> 
 
 /// Managers are listed among the nodes, but only workers have an availability and labels.
 fn require_worker(node: &cluster_pb::types::v1::Node, doing: &str) -> Result<(), Error> {
-    if node.role == "manager" {
+    if node.is(NodeRole::Manager) {
         let message = format!("{} is a manager; only workers can be {doing}", node.name);
         return Err(Error::refused(message).hint("`clusterctl node ls` shows each node's role"));
     }

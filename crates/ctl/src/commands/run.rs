@@ -16,6 +16,7 @@ use cluster_pb::types::v1::service_spec::Mode;
 use cluster_values::mount::mount;
 use cluster_values::words::{Words, words};
 use cluster_wire::Code;
+use cluster_wire::states::{HasState, Observed, is_over};
 
 use super::exec;
 use super::service::create::name_for;
@@ -163,7 +164,7 @@ async fn attend(
     service: &str,
     start: ExecStart,
 ) -> Result<Option<Ended>, Error> {
-    let waits = |task: &pb::Task| task.observed_state == "running" || is_over(task);
+    let waits = |task: &pb::Task| task.is(Observed::Running) || is_over(task);
     let task = tokio::select! {
         task = task(invocation, client, service, waits) => task?,
         _ = tokio::signal::ctrl_c() => return Ok(None),
@@ -261,7 +262,7 @@ async fn follow(
         }
         let is_its_end = |now: &pb::Task| now.id == task.id && is_over(now);
         let ended = self::task(invocation, client, service, is_its_end).await?;
-        if ended.observed_state != "lost" {
+        if !ended.is(Observed::Lost) {
             return Ok(ended.into());
         }
         let line = format!("notice: node {} was lost; it runs again elsewhere", ended.node_name);
@@ -270,13 +271,9 @@ async fn follow(
     }
 }
 
-pub fn is_over(task: &pb::Task) -> bool {
-    ["complete", "shutdown", "failed", "rejected", "lost"].contains(&task.observed_state.as_str())
-}
-
 /// How far a pull is, on a terminal, until it is done.
 fn show_preparing(printer: &mut Printer, tasks: &[pb::Task]) {
-    let prepares = |task: &&pb::Task| task.observed_state == "preparing";
+    let prepares = |task: &&pb::Task| task.is(Observed::Preparing);
     let messages = tasks.iter().filter(prepares).map(|task| task.message.clone());
     let messages: Vec<String> = messages.filter(|message| !message.is_empty()).collect();
     if printer.is_live() && (printer.has_drawn() || !messages.is_empty()) {

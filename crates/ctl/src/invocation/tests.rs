@@ -211,23 +211,17 @@ fn a_refusal_is_code_1_with_code_and_hint() {
 #[test]
 fn older_managers_get_no_option_that_they_would_pass_over() {
     let ca = ca("c1");
-    let older = FakeManager::start(&ca, Script { is_of_first_release: true, ..Script::default() });
+    let understands = Some(cluster_model::ClusterVersion::V0_2);
+    let older = FakeManager::start(&ca, Script { understands, ..Script::default() });
     let context = to(&ca, &[older.address]);
     let create = |options: &[&str]| {
         let line = ["service", "create", "--detach", "--name", "web"];
         clusterctl(&context, &[&line[..], options, &["web:1"]].concat())
     };
-    for options in [
-        ["--cap-drop", "ALL"],
-        ["--network", "none"],
-        ["--publish", "53:80/udp"],
-        ["--secret", "key"],
-        ["--limit-pids", "0"],
-        ["--mount", "source=data,target=/data,nocopy"],
-    ] {
+    for options in [["--route", "a.test"], ["--mount", "source=data,target=/data,copies=2"]] {
         let ran = create(&options);
         let named = format!("error[E0312]: {}: ", options[0]);
-        assert!(ran.code == 1 && ran.err.starts_with(&named), "{}", ran.err);
+        assert!(ran.code == 1 && ran.err.contains(&named), "{}", ran.err);
         assert!(ran.err.contains("upgrade the managers first"), "{}", ran.err);
     }
     assert!(older.script.lock().unwrap().created.is_empty());
@@ -235,6 +229,7 @@ fn older_managers_get_no_option_that_they_would_pass_over() {
     assert_eq!(known.code, 0, "{}", known.err);
 
     // In the middle of an upgrade there is one that takes it.
+    let older = FakeManager::start(&ca, Script { is_of_first_release: true, ..Script::default() });
     let newer = FakeManager::start(&ca, Script::default());
     let context = to(&ca, &[older.address, newer.address]);
     let ran = clusterctl(&context, &["service", "create", "--detach", "--init", "web:1"]);

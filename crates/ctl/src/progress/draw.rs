@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use cluster_input::quote::one_line;
+use cluster_wire::states::{HasState, Observed};
 
 use super::slot::joined;
 use super::{Line, Picture};
@@ -94,7 +95,7 @@ fn totals(picture: &Picture, told: impl Fn(&Line) -> String) -> Vec<String> {
     for line in &picture.lines {
         let entry = by_state.entry(&line.state).or_default();
         entry.0 += 1;
-        if entry.1.is_empty() && line.state != "running" {
+        if entry.1.is_empty() && !line.is(Observed::Running) {
             entry.1 = told(line);
         }
     }

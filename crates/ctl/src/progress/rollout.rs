@@ -1,6 +1,7 @@
 //! The rollout that a wait watches: whose it is, and what its states mean for the wait.
 
 use cluster_pb::types::v1 as pb;
+use cluster_wire::states::{HasState, RolloutKind, RolloutState};
 
 use super::ProgressVerdict;
 
@@ -37,7 +38,7 @@ impl Moving {
     pub fn observe(&mut self, service: &pb::Service) {
         self.now.clone_from(&service.rollout);
         self.name = service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
-        if let Some(rollout) = self.now.as_ref().filter(|rollout| rollout.kind == "rollback")
+        if let Some(rollout) = self.now.as_ref().filter(|rollout| rollout.is(RolloutKind::Rollback))
             && self.is_new()
             && !self.before.going_back
             && self.gave_up.is_none()
@@ -56,49 +57,52 @@ impl Moving {
 
     /// Slots move, or will without a user's word.
     pub fn is_active(&self) -> bool {
-        self.now.as_ref().is_some_and(|rollout| rollout.state == "running")
+        self.now.as_ref().is_some_and(|rollout| rollout.is(RolloutState::Running))
     }
 
     /// How the wait ends because of the rollout, if it does.
     pub fn verdict(&self) -> Option<ProgressVerdict> {
         let rollout = self.now.as_ref()?;
         let pb::Rollout { kind, to, message, .. } = rollout;
-        let reason = match (rollout.state.as_str(), &self.gave_up) {
-            ("awaiting-promotion", _) => return Some(ProgressVerdict::Awaiting),
-            ("completed", Some(why)) => {
+        let reason = match (rollout.typed(), &self.gave_up) {
+            (Some(RolloutState::AwaitingPromotion), _) => return Some(ProgressVerdict::Awaiting),
+            (Some(RolloutState::Completed), Some(why)) => {
                 format!("the update failed and was rolled back to revision {to}: {why}")
             }
-            ("paused", Some(why)) => {
+            (Some(RolloutState::Paused), Some(why)) => {
                 format!("the update failed ({why}) and the rollback is paused: {message}")
             }
-            ("paused", None) => format!("the {kind} to revision {to} is paused: {message}"),
-            ("paused-by-user", _) => {
+            (Some(RolloutState::Paused), None) => {
+                format!("the {kind} to revision {to} is paused: {message}")
+            }
+            (Some(RolloutState::PausedByUser), _) => {
                 format!("the {kind} to revision {to} is paused by a user; --resume continues it")
             }
             _ => return None,
         };
         // A repeated command joins a rollout that is under way, and shares its failure.
-        let was_running = self.before.rollout.as_ref().is_some_and(|it| it.state == "running");
-        Some(match self.is_new() || (was_running && rollout.state == "paused") {
+        let was_running =
+            self.before.rollout.as_ref().is_some_and(|it| it.is(RolloutState::Running));
+        Some(match self.is_new() || (was_running && rollout.is(RolloutState::Paused)) {
             true => {
-                let ways_on = match rollout.state.as_str() {
-                    "completed" => ROLLED_BACK.to_owned(),
-                    _ => self.ways_on(kind),
+                let ways_on = match rollout.typed() {
+                    Some(RolloutState::Completed) => ROLLED_BACK.to_owned(),
+                    _ => self.ways_on(rollout),
                 };
                 ProgressVerdict::Failing { reason, ways_on: Some(ways_on) }
             }
             // It was so before, and the change asked for nothing else.
-            false => {
-                ProgressVerdict::StillPaused { reason: format!("{reason}; {}", self.ways_on(kind)) }
-            }
+            false => ProgressVerdict::StillPaused {
+                reason: format!("{reason}; {}", self.ways_on(rollout)),
+            },
         })
     }
 
-    fn ways_on(&self, kind: &str) -> String {
+    fn ways_on(&self, rollout: &pb::Rollout) -> String {
         let name = &self.name;
         let on = format!("`clusterctl service update --resume {name}` continues it");
-        match kind {
-            "rollback" => on,
+        match rollout.typed() {
+            Some(RolloutKind::Rollback) => on,
             _ => format!("{on}, `clusterctl service rollback {name}` rolls back"),
         }
     }
@@ -106,9 +110,9 @@ impl Moving {
     /// For people; empty when there is nothing to tell.
     pub fn describe(&self) -> String {
         let Some(rollout) = &self.now else { return String::new() };
-        match (rollout.state.as_str(), &self.gave_up) {
+        match (rollout.typed(), &self.gave_up) {
             // Why is told in the end.
-            ("running", Some(_)) => {
+            (Some(RolloutState::Running), Some(_)) => {
                 format!("the update failed; rolling back to revision {}", rollout.to)
             }
             _ => String::new(),

@@ -6,8 +6,10 @@ use std::time::Instant;
 use cluster_model::task::StatusReason;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::conditions;
+use cluster_wire::legacy::restarts_exhausted;
+use cluster_wire::states::{Desired, HasState, Observed, is_over};
 
-use super::{EXHAUSTED, Line};
+use super::Line;
 
 #[derive(Debug)]
 pub struct Slot {
@@ -87,8 +89,7 @@ impl Slot {
             }
         }
         // In a rollback, the history of a slot that waits for its turn has a stopped task of the present revision.
-        let is_history =
-            |task: &&pb::Task| seen.outdated.is_some() && task.observed_state == "shutdown";
+        let is_history = |task: &&pb::Task| seen.outdated.is_some() && task.is(Observed::Shutdown);
         let task = present(&seen.current).filter(|task| !is_history(task));
         let mark = task.map(mark).unwrap_or_default();
         let moved = mark != self.mark;
@@ -103,13 +104,13 @@ impl Slot {
         self.started = seen
             .current
             .iter()
-            .any(|task| ["running", "complete", "failed"].contains(&task.observed_state.as_str()));
-        self.is_checked = task
-            .is_some_and(|task| ["starting", "running"].contains(&task.observed_state.as_str()));
-        self.done = task.is_some_and(|task| task.observed_state == "complete");
-        self.waits_for_start = task.is_some_and(|task| task.desired_state == "ready");
+            .any(|task| task.is_any(&[Observed::Running, Observed::Complete, Observed::Failed]));
+        self.is_checked =
+            task.is_some_and(|task| task.is_any(&[Observed::Starting, Observed::Running]));
+        self.done = task.is_some_and(|task| task.is(Observed::Complete));
+        self.waits_for_start = task.is_some_and(|task| task.is(Desired::Ready));
         self.waits_for_stop = self.waits_for_start && seen.stopping.is_some();
-        self.exhausted = task.is_some_and(|t| !fills(t) && has_failed(t) && t.reason == EXHAUSTED);
+        self.exhausted = task.is_some_and(|t| !fills(t) && has_failed(t) && restarts_exhausted(t));
         if self.exhausted && self.last_failure.is_empty() {
             self.last_failure = task.map(failure).unwrap_or_default();
             self.ended_well = task.is_some_and(ended_well);
@@ -144,37 +145,31 @@ impl Slot {
 
 /// Wanted and not over.
 pub fn fills(task: &pb::Task) -> bool {
-    let wanted = matches!(task.desired_state.as_str(), "ready" | "running" | "complete");
-    let over = matches!(
-        task.observed_state.as_str(),
-        "complete" | "shutdown" | "failed" | "rejected" | "lost"
-    );
-    wanted && !over
+    task.is_any(&[Desired::Ready, Desired::Running, Desired::Complete]) && !is_over(task)
 }
 
 /// Asked to end, and not over.
 pub fn stops(task: &pb::Task) -> bool {
-    matches!(task.desired_state.as_str(), "shutdown" | "remove")
-        && matches!(task.observed_state.as_str(), "starting" | "running")
+    task.is_any(&[Desired::Shutdown, Desired::Remove])
+        && task.is_any(&[Observed::Starting, Observed::Running])
 }
 
 fn runs(task: &pb::Task) -> bool {
-    matches!(task.desired_state.as_str(), "running" | "complete")
-        && task.observed_state == "running"
+    task.is_any(&[Desired::Running, Desired::Complete]) && task.is(Observed::Running)
 }
 
 /// The state in a word.
 fn state(task: &pb::Task) -> &str {
-    match task.observed_state.as_str() {
-        "running" if !task.ready => "not ready",
+    match task.typed() {
+        Some(Observed::Running) if !task.ready => "not ready",
         _ if task.crash_loop => "crash loop",
-        state => state,
+        _ => &task.observed_state,
     }
 }
 
 /// Ended by itself. A lost node or an order to stop is not the task's failure.
 pub fn has_failed(task: &pb::Task) -> bool {
-    matches!(task.observed_state.as_str(), "failed" | "rejected" | "complete")
+    task.is_any(&[Observed::Failed, Observed::Rejected, Observed::Complete])
 }
 
 /// The task that stands for its slot: the one that fills it, else the newest.
@@ -185,9 +180,9 @@ fn present<'a>(tasks: &[&'a pb::Task]) -> Option<&'a pb::Task> {
 
 /// Why a task is pending may be retold in other words without anything having moved.
 fn mark(task: &pb::Task) -> String {
-    match task.observed_state.as_str() {
-        "new" | "pending" => format!("{} waits", task.slot),
-        state => format!("{} {state} {}", task.id, task.message),
+    match task.typed() {
+        Some(Observed::New | Observed::Pending) => format!("{} waits", task.slot),
+        _ => format!("{} {} {}", task.id, task.observed_state, task.message),
     }
 }
 
@@ -210,11 +205,11 @@ fn reason(task: &pb::Task) -> String {
 /// Its image did not come, and the worker asks a few times. Otherwise it says how far it is.
 fn tries_again(task: &pb::Task) -> bool {
     let is_progress = conditions::of_task(task).reason == Some(StatusReason::Pulling);
-    task.observed_state == "preparing" && !task.message.is_empty() && !is_progress
+    task.is(Observed::Preparing) && !task.message.is_empty() && !is_progress
 }
 
 fn ended_well(task: &pb::Task) -> bool {
-    task.observed_state == "complete"
+    task.is(Observed::Complete)
 }
 
 /// Where it is and what is said of it: why it is not running yet, or what is wrong although it runs.
@@ -261,7 +256,7 @@ pub fn stuck(number: u32, slot: &Slot) -> String {
 /// and as many of the lowest free numbers as are missing. A scale-down may leave gaps.
 pub fn slot_numbers(tasks: &[pb::Task], replicas: u32) -> BTreeSet<u32> {
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
-    let kept = tasks.iter().filter(|task| task.desired_state != "remove");
+    let kept = tasks.iter().filter(|task| !task.is(Desired::Remove));
     let claimed: BTreeSet<u32> = kept.map(|task| task.slot).collect();
     let mut numbers: BTreeSet<u32> = claimed.into_iter().take(wanted).collect();
     let mut free = 1..;

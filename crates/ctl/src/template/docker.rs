@@ -4,6 +4,7 @@
 use cluster_client::view::{
     ClusterView, NodeView, PortView, ResourcesView, RolloutView, ServiceView, UpdateView,
 };
+use cluster_wire::states::{HasState, ManagerStatus, NodeRole, RolloutKind, RolloutState};
 use serde_json::{Value, json};
 
 use crate::text::{capital, moment};
@@ -103,14 +104,12 @@ fn policy(policy: &UpdateView) -> Value {
 }
 
 fn update_status(rollout: &RolloutView) -> Value {
-    let state = match (rollout.kind.as_str(), rollout.state.as_str()) {
-        ("rollback", "completed") => "rollback_completed",
-        ("rollback", "paused" | "paused-by-user") => "rollback_paused",
-        ("rollback", _) => "rollback_started",
-        (_, "completed") => "completed",
-        (_, "paused" | "paused-by-user") => "paused",
-        _ => "updating",
+    let (state, rollback_state) = match rollout.typed() {
+        Some(RolloutState::Completed) => ("completed", "rollback_completed"),
+        Some(RolloutState::Paused | RolloutState::PausedByUser) => ("paused", "rollback_paused"),
+        _ => ("updating", "rollback_started"),
     };
+    let state = if rollout.is(RolloutKind::Rollback) { rollback_state } else { state };
     json!({
         "State": state,
         "StartedAt": moment(rollout.started_at_ms),
@@ -132,9 +131,9 @@ fn resources(resources: &ResourcesView) -> Value {
 }
 
 pub fn node(view: &NodeView) -> Value {
-    let manager = (view.role == "manager").then(|| {
+    let manager = (view.is(NodeRole::Manager)).then(|| {
         json!({
-            "Leader": view.manager_status == "leader",
+            "Leader": view.is(ManagerStatus::Leader),
             "Reachability": reachability(view),
             "Addr": view.address,
         })
@@ -156,14 +155,14 @@ pub fn node(view: &NodeView) -> Value {
 }
 
 fn reachability(view: &NodeView) -> &'static str {
-    if view.manager_status == "unreachable" { "unreachable" } else { "reachable" }
+    if view.is(ManagerStatus::Unreachable) { "unreachable" } else { "reachable" }
 }
 
 /// What Docker's lists say of a manager: `Leader`, `Reachable` or `Unreachable`.
 pub fn manager_status(view: &NodeView) -> String {
-    match view.manager_status.as_str() {
-        "" => String::new(),
-        "leader" => "Leader".to_owned(),
+    match view.typed() {
+        _ if view.manager_status.is_empty() => String::new(),
+        Some(ManagerStatus::Leader) => "Leader".to_owned(),
         _ => capital(reachability(view)),
     }
 }

@@ -8,6 +8,7 @@ use cluster_pb::types::v1::service_spec::Mode;
 use cluster_pb::types::v1::{
     ContainerOptions, ContainerSpec, Node, PortSpec, Service, Task, TaskSpec, port_spec,
 };
+use cluster_wire::states::{HasState, Observed};
 
 use crate::ids;
 use crate::mirror::Objects;
@@ -84,7 +85,7 @@ impl<'a> Container<'a> {
     /// False for a task that has not come as far as a container, or has ended without one.
     pub fn exists(&self) -> bool {
         match self.state() {
-            State::Created => self.task.observed_state == "ready",
+            State::Created => self.task.is(Observed::Ready),
             State::Running => true,
             State::Exited | State::Dead => self.has_run(),
         }
@@ -96,11 +97,13 @@ impl<'a> Container<'a> {
     }
 
     pub fn state(&self) -> State {
-        match self.task.observed_state.as_str() {
+        match self.task.typed() {
             // A task stays `starting` until its checks pass.
-            "starting" | "running" => State::Running,
-            "complete" | "shutdown" | "failed" | "rejected" => State::Exited,
-            "lost" => State::Dead,
+            Some(Observed::Starting | Observed::Running) => State::Running,
+            Some(
+                Observed::Complete | Observed::Shutdown | Observed::Failed | Observed::Rejected,
+            ) => State::Exited,
+            Some(Observed::Lost) => State::Dead,
             _ => State::Created,
         }
     }
@@ -124,7 +127,7 @@ impl<'a> Container<'a> {
     }
 
     pub fn health(&self) -> Option<Health> {
-        let Task { observed_state, ready, .. } = self.task;
+        let Task { ready, .. } = self.task;
         let has_check = self.task_spec.health.as_ref().is_some_and(|checks| {
             checks.startup.is_some() || checks.liveness.is_some() || checks.readiness.is_some()
         });
@@ -132,11 +135,11 @@ impl<'a> Container<'a> {
         let has_check = has_check || !ignores_image && self.image().has_health_check;
         let reason = cluster_wire::conditions::of_task(self.task).reason;
         let fails = matches!(reason, Some(StatusReason::Unhealthy | StatusReason::NotReady));
-        match observed_state.as_str() {
-            "starting" => Some(Health::Starting),
-            "running" if fails => Some(Health::Unhealthy),
-            "running" if has_check && *ready => Some(Health::Healthy),
-            "running" if has_check => Some(Health::Starting),
+        match self.task.typed() {
+            Some(Observed::Starting) => Some(Health::Starting),
+            Some(Observed::Running) if fails => Some(Health::Unhealthy),
+            Some(Observed::Running) if has_check && *ready => Some(Health::Healthy),
+            Some(Observed::Running) if has_check => Some(Health::Starting),
             _ => None,
         }
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use cluster_pb::types::v1::{Node, Service};
+use cluster_wire::states::{HasState, Observed, RolloutKind, RolloutState};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
@@ -77,7 +78,7 @@ fn actions(before: Option<&Container>, now: Option<&Container>) -> Vec<&'static 
         (health.0 != health.1 && health.1 == Some(Health::Unhealthy), "health_status: unhealthy"),
         (has_ended && now.task.oom, "oom"),
         (has_ended, "die"),
-        (has_ended && now.task.observed_state == "shutdown", "stop"),
+        (has_ended && now.task.is(Observed::Shutdown), "stop"),
     ];
     steps.into_iter().filter_map(|(happened, action)| happened.then_some(action)).collect()
 }
@@ -114,12 +115,12 @@ fn of_service(change: Change<Service>, at_ms: u64) -> Option<Event> {
 
 fn update_state(service: &Service) -> Option<&'static str> {
     let rollout = service.rollout.as_ref()?;
-    Some(match (rollout.kind == "rollback", rollout.state.as_str()) {
-        (false, "running") => "updating",
-        (false, "completed") => "completed",
+    Some(match (rollout.is(RolloutKind::Rollback), rollout.typed()) {
+        (false, Some(RolloutState::Running)) => "updating",
+        (false, Some(RolloutState::Completed)) => "completed",
         (false, _) => "paused",
-        (true, "running") => "rollback_started",
-        (true, "completed") => "rollback_completed",
+        (true, Some(RolloutState::Running)) => "rollback_started",
+        (true, Some(RolloutState::Completed)) => "rollback_completed",
         (true, _) => "rollback_paused",
     })
 }

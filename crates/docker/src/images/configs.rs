@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_pb::control::v1::{ImageConfig, InspectImageRequest};
+use cluster_wire::states::{HasState, NodeState};
 use futures::{StreamExt, stream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -104,5 +105,5 @@ impl ImageConfigs {
 }
 
 fn is_reachable(container: &Container) -> bool {
-    container.node().is_some_and(|node| node.state == "ready")
+    container.node().is_some_and(|node| node.is(NodeState::Ready))
 }

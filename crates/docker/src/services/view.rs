@@ -3,6 +3,7 @@
 use cluster_pb::control::v1::Network;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_pb::types::v1::{NetworkAddress, Service, ServiceSpec};
+use cluster_wire::states::{HasState, RolloutKind, RolloutState};
 use serde_json::{Value, json};
 
 use crate::access::Rights;
@@ -97,14 +98,15 @@ pub fn status(service: &Service) -> Value {
 /// Docker's CLI stops waiting at `completed`, so a rollout that is over shows only while it is that of the last update.
 fn update_status(service: &Service, name: &str, rights: &Rights) -> Option<Value> {
     let rollout = service.rollout.as_ref().filter(|_| !spec::was_scaled_while_paused(service))?;
-    let (is_back, is_over) = (rollout.kind == "rollback", rollout.state == "completed");
+    let (is_back, is_over) =
+        (rollout.is(RolloutKind::Rollback), rollout.is(RolloutState::Completed));
     if is_over && (rollout.since_ms < service.updated_at_ms || (rollout.total == 0 && !is_back)) {
         return None;
     }
-    let (state, back_state, way_on) = match rollout.state.as_str() {
-        "completed" => ("completed", "rollback_completed", None),
-        "running" => ("updating", "rollback_started", None),
-        "awaiting-promotion" => ("paused", "rollback_paused", Some("promote")),
+    let (state, back_state, way_on) = match rollout.typed() {
+        Some(RolloutState::Completed) => ("completed", "rollback_completed", None),
+        Some(RolloutState::Running) => ("updating", "rollback_started", None),
+        Some(RolloutState::AwaitingPromotion) => ("paused", "rollback_paused", Some("promote")),
         _ => ("paused", "rollback_paused", Some("update --resume")),
     };
     let why = rights.message(&rollout.message);

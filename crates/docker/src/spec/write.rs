@@ -4,6 +4,7 @@ use cluster_input::image_name;
 use cluster_model::validate;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::Failure;
+use cluster_wire::error::strip_field;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 
 use super::types::Spec;
@@ -185,9 +186,7 @@ const SERVICE_FIELDS: [(&str, &str); 8] = [
 
 /// A refusal that names a field of ours names Docker's too.
 pub fn in_their_words(mut failure: Failure) -> Error {
-    if let Some((field, rest)) =
-        failure.message.strip_prefix("field `").and_then(|it| it.split_once('`'))
-    {
+    if let Some((field, rest)) = strip_field(&failure.message) {
         let find = |table: &[(&str, &'static str)]| {
             table.iter().find(|(ours, _)| field.starts_with(ours)).map(|it| it.1)
         };

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use cluster_pb::control::v1::Network;
 use cluster_pb::types::v1::{NetworkAddress, PortSpec, Task};
+use cluster_wire::states::{HasState, Observed};
 use serde_json::{Value, json};
 
 use crate::access::Rights;
@@ -90,7 +91,7 @@ fn status(container: &Container, rights: &Rights) -> Value {
     let task = container.task;
     let (message, error) = texts(task);
     let (message, error) = (rights.message(message), rights.message(error));
-    let state = if task.observed_state == "lost" { "orphaned" } else { &task.observed_state };
+    let state = if task.is(Observed::Lost) { "orphaned" } else { &task.observed_state };
     let ports = container.task_spec.host_ports.iter().filter(|_| container.is_running());
     let ports: Vec<Value> = ports.map(host_port).collect();
     let of_container = || json!({ "ContainerID": container.id(), "PID": 0, "ExitCode": task.exit_code.unwrap_or(0) });
@@ -106,17 +107,17 @@ fn status(container: &Container, rights: &Rights) -> Value {
 
 /// The message and the error. Docker's clients show only the latter, so it also says why a task finds no node.
 fn texts(task: &Task) -> (&str, &str) {
-    let usual = match task.observed_state.as_str() {
-        "new" => "created",
-        "pending" => "pending task scheduling",
-        "ready" => "prepared",
-        "running" | "failed" => "started",
-        "complete" => "finished",
-        state => state,
+    let usual = match task.typed() {
+        Some(Observed::New) => "created",
+        Some(Observed::Pending) => "pending task scheduling",
+        Some(Observed::Ready) => "prepared",
+        Some(Observed::Running | Observed::Failed) => "started",
+        Some(Observed::Complete) => "finished",
+        _ => &task.observed_state,
     };
     match task.message.as_str() {
         "" => (usual, &task.error),
-        why if task.error.is_empty() && matches!(usual, "created" | "pending task scheduling") => {
+        why if task.error.is_empty() && task.is_any(&[Observed::New, Observed::Pending]) => {
             (usual, why)
         }
         message => (message, &task.error),

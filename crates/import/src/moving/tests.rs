@@ -33,8 +33,6 @@ fn stack_in(folder: &Path, files: &[&str]) -> Stack {
         volumes: &BTreeSet::new(),
         services: &[],
         prunes: false,
-        knows_routes: true,
-        serves_docker: true,
         allows_writable_secrets: true,
     };
     let volumes = &stack::written_folders(&root, &around);

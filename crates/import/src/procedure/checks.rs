@@ -8,6 +8,7 @@ use cluster_client::Error;
 use cluster_compose::stack::{self, ExternalKind};
 use cluster_pb::types::v1 as pb;
 use cluster_values::stack::stack_of;
+use cluster_wire::states::{HasState, NodeRole, NodeState};
 
 use super::context::Move;
 use super::plan::Plan;
@@ -45,7 +46,7 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     }
 
     let mut deploy = words(&application)?;
-    let plain = present.read_stack(&it.client, &deploy)?;
+    let plain = present.read_stack(&deploy)?;
     let added = additions(&plain, &instances, around.only_machine().as_ref(), &workers)?;
     remarks.extend(added.lines());
     let comment = "What Docker did without being told. Give this file to each deploy, or merge it into yours.";
@@ -53,8 +54,7 @@ pub async fn plan(it: &mut Move<'_>) -> Result<Plan, Error> {
     let origins = Box::pin(images::origins(it, &plain, &application)).await?;
     let comment = "The images that ran on Docker. Only the move uses this file.";
     let digests = keep(it, DIGESTS, origins.digests.file(comment))?;
-    let mut stack =
-        present.read_stack(&it.client, &[deploy.clone(), naming(digests.as_deref())].concat())?;
+    let mut stack = present.read_stack(&[deploy.clone(), naming(digests.as_deref())].concat())?;
 
     let (instances, workers, choices) = (&instances, &workers, &choices);
     let sides = Sides { application: &application, instances, stack: &stack, workers, choices };
@@ -232,7 +232,7 @@ fn workers(it: &Move<'_>, nodes: &[pb::Node]) -> Vec<Worker> {
     };
     nodes
         .iter()
-        .filter(|node| node.role == "worker" && node.state == "ready")
+        .filter(|node| node.is(NodeRole::Worker) && node.is(NodeState::Ready))
         .filter_map(worker)
         .collect()
 }
@@ -292,7 +292,7 @@ fn other_architectures(folders: &[Folder], nodes: &[pb::Node]) -> Vec<String> {
     let names: BTreeSet<&str> = folders.iter().map(|folder| folder.node.as_str()).collect();
     let remark = |node: &pb::Node| {
         let architecture = &node.description.as_ref()?.arch;
-        let is_other = node.role == "worker" && architecture != helper::architecture();
+        let is_other = node.is(NodeRole::Worker) && architecture != helper::architecture();
         (is_other && names.contains(node.name.as_str())).then(|| {
             format!("only a clusterctl for {architecture} can copy data back to {}", node.name)
         })

@@ -51,7 +51,7 @@ pub trait ClusterView {
     fn has(&self, kind: ExternalKind, name: &str) -> bool;
     /// Reads the files that these arguments of `stack deploy` name. Volumes of an earlier attempt are ignored, and the
     /// directories beside the files count as imported.
-    fn read_stack(&self, client: &Client, args: &[String]) -> Result<Stack, Error>;
+    fn read_stack(&self, args: &[String]) -> Result<Stack, Error>;
     /// Makes the checks of `stack deploy`, and changes nothing in the cluster.
     async fn check_stack(&self, client: &mut Client, stack: &mut Stack) -> Result<(), Error>;
 }

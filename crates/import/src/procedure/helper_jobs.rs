@@ -15,6 +15,7 @@ use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::restart_policy::Condition;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_values::stack::name_of;
+use cluster_wire::states::{HasState, Observed, is_over};
 
 use super::context::{Move, Wait};
 use super::helper_protocol::{CHANGED, CHANGED_MAX, MIRROR, OVERWRITE, WAIT, WORD};
@@ -310,13 +311,9 @@ fn job(it: &Move<'_>, number: usize, mode: Mode, mut task: pb::TaskSpec) -> pb::
     }
 }
 
-fn is_over(task: &pb::Task) -> bool {
-    ["complete", "shutdown", "failed", "rejected", "lost"].contains(&task.observed_state.as_str())
-}
-
 /// The container may have ended again while another node or job still pulled its image.
 fn has_started(task: &pb::Task) -> bool {
-    task.observed_state == "running" || task.exit_code == Some(EXIT_CODE_UNUSED)
+    task.is(Observed::Running) || task.exit_code == Some(EXIT_CODE_UNUSED)
 }
 
 async fn await_start(it: &mut Move<'_>, service: &str) -> Result<(), Error> {

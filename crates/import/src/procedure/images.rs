@@ -10,7 +10,7 @@ use cluster_model::registry::repository;
 use cluster_pb::control::v1::{
     ListImagesRequest, NodeImages, RemoveImagesRequest, ResolveImageRequest,
 };
-use cluster_wire::images::is_absent;
+use cluster_wire::legacy::is_image_absent;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
@@ -194,7 +194,7 @@ pub async fn unload_helper(it: &mut Move<'_>, folders: &[Folder]) {
     for node in nodes_of(folders) {
         let request =
             RemoveImagesRequest { node: node.to_owned(), image: helper::name(it.name), all: false };
-        let keeps = |node: &NodeImages| !node.error.is_empty() && !is_absent(node);
+        let keeps = |node: &NodeImages| !node.error.is_empty() && !is_image_absent(node);
         while it
             .client
             .remove_images(request.clone())

@@ -123,7 +123,7 @@ async fn report(
     let request = JoinGroupRequest { node_id: id.to_string(), name, address, spare: true };
     let mut last = Failure::new(Code::NoLeader, "nobody leads yet");
     for other in others {
-        let Err(Failure { code, message }) = ask(context, other, request.clone()).await else {
+        let Err(Failure { code, message, .. }) = ask(context, other, request.clone()).await else {
             return Ok(());
         };
         last = Failure::new(code, format!("{other}: {message}"));

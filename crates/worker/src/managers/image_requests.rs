@@ -48,7 +48,7 @@ enum RequestError {
     NoStore,
     #[error("{0} does not answer in time")]
     RegistryTimeout(String),
-    #[error("{}", cluster_wire::images::absent_error(.0))]
+    #[error("{}", cluster_wire::legacy::image_absent_error(.0))]
     Absent(String),
     #[error("a container on this node uses {0}")]
     InUse(String),

@@ -2,13 +2,14 @@
 
 use cluster_client::Error;
 use cluster_client::view::{AlertTargetView, AlertsView};
+use cluster_input::duration;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{ListAlertsRequest, ListAlertsResponse};
 use serde_json::{Value, json};
 
 use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table};
-use crate::text::{age, ago};
+use crate::text::ago;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -82,7 +83,7 @@ fn status(target: &AlertTargetView, now_ms: u64) -> String {
         (Some(since_ms), _) => {
             format!(
                 "fails for {}: {}",
-                age(now_ms.saturating_sub(since_ms)),
+                duration::rounded(now_ms.saturating_sub(since_ms)),
                 one_line(&target.failure)
             )
         }

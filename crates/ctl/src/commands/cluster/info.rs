@@ -2,6 +2,7 @@
 
 use cluster_client::view::{ClusterView, DataView, IngressView};
 use cluster_client::{Client, Error};
+use cluster_input::duration;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{
     GetClusterRequest, GetDataSettingsRequest, GetIngressSettingsRequest, ListVolumesRequest,
@@ -14,7 +15,7 @@ use crate::commands::manager::heard;
 use crate::invocation::Invocation;
 use crate::output::{Focus, Format, Show, Table, pairs};
 use crate::template::docker;
-use crate::text::{ago, moment, span};
+use crate::text::{ago, moment};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -40,19 +41,9 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     if args.show.quiet {
         return invocation.printer.data(&view.id);
     }
-    if client.knows_routes() {
-        let request = GetIngressSettingsRequest { stale: args.show.stale };
-        match client.get_ingress_settings(request).await {
-            Err(error) if error.code == Some(Code::OlderManager) => {}
-            settings => view.ingress = settings?.into(),
-        }
-    }
-    if client.protects_volumes() {
-        match add_data(&mut view, args.show.stale, &mut client).await {
-            Err(error) if error.code == Some(Code::OlderManager) => {}
-            added => added?,
-        }
-    }
+    let request = GetIngressSettingsRequest { stale: args.show.stale };
+    view.ingress = client.get_ingress_settings(request).await?.into();
+    add_data(&mut view, args.show.stale, &mut client).await?;
     let mut warning_details = Vec::new();
     if client.lists_warnings() {
         match client.list_warnings(ListWarningsRequest { stale: args.show.stale }).await {
@@ -154,7 +145,7 @@ fn ingress(view: &IngressView) -> [(&'static str, String); 8] {
 fn snapshots(view: &ClusterView) -> String {
     match view.snapshot_every_ms {
         0 => "off".to_owned(),
-        ms => format!("every {}, {} kept", span(ms), view.snapshot_keep),
+        ms => format!("every {}, {} kept", duration::exact(ms), view.snapshot_keep),
     }
 }
 
@@ -168,6 +159,6 @@ fn state_hash(view: &ClusterView) -> String {
 fn spares(view: &ClusterView) -> String {
     match view.replace_dead_managers_after_ms {
         0 => "do not replace dead managers".to_owned(),
-        ms => format!("replace dead managers after {}", span(ms)),
+        ms => format!("replace dead managers after {}", duration::exact(ms)),
     }
 }

@@ -2,8 +2,7 @@
 
 use cluster_client::contexts::Selection;
 use cluster_identity::{Context, Leaf, now_unix, renew_at};
-
-use crate::text::span;
+use cluster_input::duration;
 
 /// Commands warn in the last 14 days of a certificate.
 const WARN_S: u64 = 14 * 86_400;
@@ -24,8 +23,8 @@ fn span_until_end(leaf: &Leaf, now: u64) -> Option<String> {
     let left = leaf.not_after.checked_sub(now)?;
     let is_late = now >= renew_at(leaf.not_before, leaf.not_after, 0.0);
     (is_late && left <= WARN_S).then(|| match left / 86_400 {
-        0 => span(left * 1000),
-        days => span(days * 86_400_000),
+        0 => duration::exact(left * 1000),
+        days => duration::exact(days * 86_400_000),
     })
 }
 

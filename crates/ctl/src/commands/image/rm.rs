@@ -2,7 +2,7 @@
 
 use cluster_client::Error;
 use cluster_pb::control::v1::{NodeImages, RemoveImagesRequest};
-use cluster_wire::images::is_absent;
+use cluster_wire::legacy::is_image_absent;
 
 use super::{refuse_failures, tell_left_out};
 use crate::invocation::{Invocation, for_each};
@@ -70,8 +70,11 @@ pub async fn prune(args: &PruneArgs, invocation: &mut Invocation) -> Result<(), 
 
 /// Nodes that never had the image are as they should be, if some other had it.
 fn is_gone(image: &str, only: Option<&str>, nodes: &[NodeImages]) -> Result<(), Error> {
-    refuse_failures(&format!("remove {image}"), nodes.iter().filter(|node| !is_absent(node)))?;
-    match nodes.iter().all(is_absent) {
+    refuse_failures(
+        &format!("remove {image}"),
+        nodes.iter().filter(|node| !is_image_absent(node)),
+    )?;
+    match nodes.iter().all(is_image_absent) {
         true => {
             let message = match only {
                 Some(node) => format!("{node} has no image `{image}`"),

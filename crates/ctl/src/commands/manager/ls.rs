@@ -2,11 +2,12 @@
 
 use cluster_client::Error;
 use cluster_client::view::ManagerView;
+use cluster_input::duration;
 use cluster_pb::control::v1::ListManagersRequest;
 
 use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table};
-use crate::text::{ago, span};
+use crate::text::ago;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -61,6 +62,6 @@ pub fn heard(manager: &ManagerView) -> String {
         (true, _) => "yes".to_owned(),
         (false, 0) => "no".to_owned(),
         // Whole seconds: nobody reads more.
-        (false, ms) => format!("not for {}", span(ms / 1000 * 1000)),
+        (false, ms) => format!("not for {}", duration::exact(ms / 1000 * 1000)),
     }
 }

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
+use cluster_input::duration;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{
     ForecastRequest, ForecastResponse, GetNodeRequest, ListVolumesRequest, UpdateNodeRequest,
@@ -11,12 +12,12 @@ use cluster_pb::control::v1::{
 };
 use cluster_pb::types::v1 as pb;
 use cluster_values::duration::milliseconds;
+use cluster_wire::states::{Availability, HasState, StateName};
 
 use super::require_worker;
 use crate::commands::service::{DryRun, show_forecast};
 use crate::invocation::Invocation;
 use crate::output::Printer;
-use crate::text::span;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 /// How long managers may be out of reach, in one go, before the wait is given up.
@@ -56,7 +57,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let request = UpdateNodeRequest {
         id: node.id.clone(),
         version: node.version,
-        availability: "drain".to_owned(),
+        availability: Availability::Drain.name().to_owned(),
         labels: node.labels,
         drain_deadline_ms: args.deadline.filter(|_| !args.force),
         drain_force: Some(args.force),
@@ -73,7 +74,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     client.update_node(request).await?;
     invocation.printer.data(&node.id)?;
     if let Some(deadline_ms) = deadline_ms {
-        let (name, after) = (&node.name, span(deadline_ms));
+        let (name, after) = (&node.name, duration::exact(deadline_ms));
         invocation.printer.say(&format!(
             "what is left on {name} after {after} is stopped, whether it runs elsewhere by then or not"
         ));
@@ -207,7 +208,7 @@ async fn empty(
     let mut blind_since: Option<Instant> = None;
     loop {
         match read(client, id).await {
-            Ok(node) if node.availability != "drain" => {
+            Ok(node) if !node.is(Availability::Drain) => {
                 let message =
                     format!("node {name} is no longer drained: it is {}", node.availability);
                 return Err(Error::refused(message).hint("somebody else changed its availability"));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use cluster_client::Error;
 use cluster_client::view::{GenericView, NodeView};
 use cluster_pb::control::v1::GetNodeRequest;
+use cluster_wire::states::{HasState, NodeRole};
 
 use crate::invocation::{Invocation, for_each};
 use crate::output::{Focus, Format, Show, pairs};
@@ -46,7 +47,7 @@ async fn one(node: &str, args: &Args, invocation: &mut Invocation) -> Result<(),
 }
 
 fn describe(view: NodeView) -> String {
-    let is_worker = view.role == "worker";
+    let is_worker = view.is(NodeRole::Worker);
     let worker_only = |text: String| if is_worker { text } else { String::new() };
     let amounts =
         |cpu: u64, memory: u64| worker_only(format!("{} cores, {}", cores(cpu), bytes(memory)));

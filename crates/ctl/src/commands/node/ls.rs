@@ -2,6 +2,7 @@
 
 use cluster_client::Error;
 use cluster_client::view::NodeView;
+use cluster_wire::states::{HasState, NodeRole};
 
 use crate::filter::{Key, has_label, keep};
 use crate::invocation::Invocation;
@@ -69,8 +70,8 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
             ("ManagerStatus", docker::manager_status(&row)),
             ("EngineVersion", row.agent_version.clone()),
         ];
-        let (availability, tasks) = match row.role.as_str() {
-            "manager" => (String::new(), String::new()),
+        let (availability, tasks) = match row.typed() {
+            Some(NodeRole::Manager) => (String::new(), String::new()),
             _ => (row.availability, row.tasks.to_string()),
         };
         let since = match row.state_since_ms {

@@ -2,6 +2,7 @@
 
 use cluster_client::Error;
 use cluster_pb::control::v1::{GetNodeRequest, UpdateNodeRequest};
+use cluster_wire::states::{Availability, StateName};
 
 use super::require_worker;
 use crate::invocation::{Invocation, for_each};
@@ -22,7 +23,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         let request = UpdateNodeRequest {
             id: node.id.clone(),
             version: node.version,
-            availability: "active".to_owned(),
+            availability: Availability::Active.name().to_owned(),
             labels: node.labels,
             ..Default::default()
         };

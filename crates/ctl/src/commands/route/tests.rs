@@ -170,20 +170,11 @@ fn only_the_settings_that_are_named_change() {
 
 #[test]
 fn settings_are_shown_where_they_are_set() {
-    let script = |is_of_first_release| {
-        Script { is_of_first_release, ..Script::default() }.answer(
-            |_: &GetIngressSettingsRequest| {
-                Ok(GetIngressSettingsResponse {
-                    acme_email: "a@b.test".into(),
-                    ..Default::default()
-                })
-            },
-        )
-    };
-    let (ran, _manager) = run(script(false), &["cluster", "info"]);
+    let script = Script::default().answer(|_: &GetIngressSettingsRequest| {
+        Ok(GetIngressSettingsResponse { acme_email: "a@b.test".into(), ..Default::default() })
+    });
+    let (ran, _manager) = run(script, &["cluster", "info"]);
     assert!(ran.out.contains("a@b.test") && !ran.out.contains("proxies"), "{}", ran.out);
-    let (ran, manager) = run(script(true), &["cluster", "info"]);
-    assert!(ran.code == 0 && manager.sent::<GetIngressSettingsRequest>().is_empty());
 }
 
 #[test]

@@ -5,6 +5,7 @@ use cluster_client::{Error, Exit};
 use cluster_compose::stack::routing_problem;
 use cluster_model::{ServiceSpec, validate};
 use cluster_pb::types::v1 as pb;
+use cluster_wire::error::split_field;
 use cluster_wire::spec::service_spec_from_pb;
 
 use super::options;
@@ -70,7 +71,7 @@ fn refuse(verb: Verb, spec: &pb::ServiceSpec, field: &str, problem: &str) -> Err
 
 /// Replaces the field in a manager's error by the flag that set it.
 pub fn explain(verb: Verb, spec: &pb::ServiceSpec, error: Error) -> Error {
-    let named = error.message.strip_prefix("field `").and_then(|rest| rest.split_once("`: "));
+    let named = split_field(&error.message);
     let Some((field, problem)) = named.filter(|_| error.exit == Exit::Refused) else {
         return error;
     };
@@ -102,7 +103,7 @@ fn flag(verb: Verb, field: &str, spec: &pb::ServiceSpec) -> Option<String> {
         ("container_labels", _) => list("--container-label"),
         ("mounts", _) => list("--mount"),
         ("ports" | "host_ports", _) => list("--publish"),
-        ("routes", _) => match field.split_once("].") {
+        ("routes" | "routing", _) => match field.split_once("].") {
             Some((_, key)) => format!("{}: {key}", list("--route")),
             None => list("--route"),
         },
@@ -135,7 +136,7 @@ fn flag(verb: Verb, field: &str, spec: &pb::ServiceSpec) -> Option<String> {
                 _ => "--secret",
             })
         }
-        ("options", "docker_socket.target") => "--docker-api".to_owned(),
+        ("options", "docker_socket" | "docker_socket.target") => "--docker-api".to_owned(),
         ("options", what) => options::flag(verb, what)?,
         ("job", "schedule" | "schedule.cron") => "--schedule".to_owned(),
         ("job", "schedule.time_zone") => "--schedule-timezone".to_owned(),
@@ -184,6 +185,9 @@ mod tests {
             ("constraints[3]", "--constraint", "--constraint-add"),
             ("ports[0].published", "--publish", "--publish-add"),
             ("routes[1].tls", "--route: tls", "--route-add: tls"),
+            ("routing", "--route", "--route-add"),
+            ("options.docker_socket", "--docker-api", "--docker-api"),
+            ("mounts[1].volume.protection", "--mount", "--mount-add"),
             ("scaling", "--replicas", "--replicas"),
             ("labels.a", "--label", "--label-add"),
             ("limits.memory", "--limit-memory", "--limit-memory"),

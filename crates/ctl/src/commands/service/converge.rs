@@ -15,6 +15,7 @@ use cluster_pb::control::v1::{
 use cluster_pb::types::v1 as pb;
 use cluster_values::duration::duration;
 use cluster_wire::Code;
+use cluster_wire::states::{HasState, Observed};
 use tonic::Streaming;
 
 pub use self::goal::Goal;
@@ -211,7 +212,7 @@ fn tell(
             let lines = &screen.last.lines;
             let has_ended = goal.may_end
                 && !lines.is_empty()
-                && lines.iter().all(|line| line.state == "complete");
+                && lines.iter().all(|line| line.is(Observed::Complete));
             let what = match (goal.is_job || has_ended, patience.only_started) {
                 (_, true) => "has started",
                 (true, false) => "completed",

@@ -153,7 +153,7 @@ impl From<Mode> for Wire {
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let mut doubts = Vec::new();
-    let mut spec = build(args, &mut doubts)?;
+    let spec = build(args, &mut doubts)?;
     check::new(&spec)?;
     let routed =
         pb::Routing { routes: args.routes.route.clone(), scaling: args.settings.scaling(None)? };
@@ -164,7 +164,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         .extend(doubts::flag_after_image::<Args>(args.image_and_args.get(1..).unwrap_or_default()));
     doubts::warn(invocation, &doubts);
     let mut client = invocation.client()?;
-    check_roles(None, &mut spec, &mut client).await?;
+    check_roles(None, &spec, &mut client).await?;
     let keep_tag = args.registry.no_resolve_image;
     let routing = routing::if_changed(None, &routed);
     let request =

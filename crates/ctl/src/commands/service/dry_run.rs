@@ -10,9 +10,6 @@ use crate::commands::stack::protection::VolumeChange;
 use crate::invocation::Invocation;
 use crate::output::{Format, Table};
 
-/// What managers say of a change that is newer than they are.
-const UNKNOWN_CHANGE: &str = "field `change`: is missing";
-
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Dry run")]
 pub struct DryRun {
@@ -29,8 +26,6 @@ pub struct DryRun {
 #[derive(Default)]
 pub struct Plan {
     pub changes: Vec<control::forecast_request::Change>,
-    /// Those of the changes that managers of all releases can plan.
-    pub known: Vec<control::forecast_request::Change>,
     /// What they do to routes, which no step of a task shows.
     pub routes: Vec<RoutingChange>,
     pub volumes: Vec<VolumeChange>,
@@ -114,20 +109,6 @@ impl From<control::ForecastResponse> for ForecastView {
     }
 }
 
-impl ForecastView {
-    fn add(&mut self, more: ForecastView) {
-        self.started += more.started;
-        self.stopped += more.stopped;
-        self.replaced += more.replaced;
-        self.moved += more.moved;
-        self.preempted += more.preempted;
-        self.pending += more.pending;
-        self.truncated |= more.truncated;
-        self.steps.extend(more.steps);
-        self.second_copies.extend(more.second_copies);
-    }
-}
-
 /// Asks and shows.
 pub async fn show(
     invocation: &mut Invocation,
@@ -150,44 +131,29 @@ pub async fn refuse_invalid(
     }
 }
 
-/// All are planned together, as far as the managers know how to: earlier releases take one at a time.
+/// Plans all changes together.
 async fn ask(
     client: &mut Client,
-    mut changes: Vec<control::forecast_request::Change>,
+    changes: Vec<control::forecast_request::Change>,
 ) -> Result<ForecastView, Error> {
-    let mut view = ForecastView::from(control::ForecastResponse::default());
-    while !changes.is_empty() {
-        let mut requests = changes.iter().map(|change| control::ForecastRequest {
-            change: Some(change.clone()),
-            then: Vec::new(),
-        });
-        let mut request = requests.next().unwrap_or_default();
-        request.then = requests.collect();
-        let answer = client.forecast(request).await?;
-        let planned = usize::try_from(answer.changes.max(1)).unwrap_or(usize::MAX);
-        changes.drain(..planned.min(changes.len()));
-        view.add(answer.into());
-    }
-    Ok(view)
+    let alone = |change| control::ForecastRequest { change: Some(change), then: Vec::new() };
+    let mut requests = changes.into_iter().map(alone);
+    let Some(first) = requests.next() else {
+        return Ok(control::ForecastResponse::default().into());
+    };
+    Ok(client
+        .forecast(control::ForecastRequest { then: requests.collect(), ..first })
+        .await?
+        .into())
 }
 
 pub async fn show_all(
     invocation: &mut Invocation,
     client: &mut Client,
     args: &DryRun,
-    Plan { changes, known, routes, volumes }: Plan,
+    Plan { changes, routes, volumes }: Plan,
 ) -> Result<(), Error> {
-    let removes =
-        changes.iter().any(|change| matches!(change, control::forecast_request::Change::Remove(_)));
-    let view = match ask(client, changes).await {
-        Err(error) if removes && error.message.contains(UNKNOWN_CHANGE) => {
-            let line = "notice: without services that are removed or made anew: managers of this release cannot plan that";
-            invocation.printer.say(line);
-            ask(client, known).await?
-        }
-        asked => asked?,
-    };
-    let view = ForecastView { routes, volumes, ..view };
+    let view = ForecastView { routes, volumes, ..ask(client, changes).await? };
     let printer = &mut invocation.printer;
     if args.output == Format::Json {
         return printer.json(&view);

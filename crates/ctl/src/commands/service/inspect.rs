@@ -9,6 +9,7 @@ use cluster_client::view::{
     AffinityView, DisconnectView, HealthView, MountView, ProbeView, ResourcesView, RestartView,
     RolloutView, RunView, ScheduleView, ServiceView, UpdateView,
 };
+use cluster_input::duration;
 use cluster_input::quote::one_line;
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::GetServiceRequest;
@@ -21,7 +22,7 @@ use super::routing::written_scaling;
 use crate::invocation::{Invocation, for_each};
 use crate::output::{Focus, Format, Show, pairs};
 use crate::template::docker;
-use crate::text::{ago, bytes, cores, moment, span, until};
+use crate::text::{ago, bytes, cores, moment, until};
 
 /// Events shown to people; JSON has all that are kept.
 const EVENTS_SHOWN: usize = 10;
@@ -153,7 +154,7 @@ fn policies(view: &ServiceView) -> Rows {
     let (spec, task) = (&view.spec, &view.spec.task);
     let runs_on = view.run.is_none();
     let policy = |policy: &UpdateView| if runs_on { update(policy) } else { String::new() };
-    let optional = |ms: Option<u64>| ms.map(span).unwrap_or_default();
+    let optional = |ms: Option<u64>| ms.map(duration::exact).unwrap_or_default();
     let affinities: Vec<String> = task.affinities.iter().map(affinity).collect();
     let per_node = match task.max_per_node {
         0 => String::new(),
@@ -207,7 +208,7 @@ fn run_of(run: &RunView, now: u64) -> String {
 fn schedule(schedule: &ScheduleView) -> String {
     let ScheduleView { cron, time_zone, overlap, starting_deadline_ms, .. } = schedule;
     let deadline = match starting_deadline_ms {
-        Some(ms) => format!(", at most {} late", span(*ms)),
+        Some(ms) => format!(", at most {} late", duration::exact(*ms)),
         None => String::new(),
     };
     let (good, bad) = (schedule.keep_succeeded, schedule.keep_failed);
@@ -234,8 +235,8 @@ fn probe(probe: &ProbeView) -> String {
     };
     format!(
         "{what}, every {}, {} timeout, {} retries",
-        span(probe.interval_ms),
-        span(probe.timeout_ms),
+        duration::exact(probe.interval_ms),
+        duration::exact(probe.timeout_ms),
         probe.retries
     )
 }
@@ -248,9 +249,9 @@ fn stop(view: &ServiceView) -> String {
     };
     let drain = match view.spec.task.drain_timeout_ms {
         0 => String::new(),
-        ms => format!("{} for open connections, ", span(ms)),
+        ms => format!("{} for open connections, ", duration::exact(ms)),
     };
-    format!("{drain}{signal}{} grace period", span(container.stop_grace_period_ms))
+    format!("{drain}{signal}{} grace period", duration::exact(container.stop_grace_period_ms))
 }
 
 fn update(policy: &UpdateView) -> String {
@@ -260,16 +261,16 @@ fn update(policy: &UpdateView) -> String {
     };
     let mut text = format!("{at_once} at a time, {}", policy.order);
     if policy.delay_ms != 0 {
-        text.push_str(&format!(", {} between slots", span(policy.delay_ms)));
+        text.push_str(&format!(", {} between slots", duration::exact(policy.delay_ms)));
     }
     text.push_str(&format!(
         ", watched for {}, {} when more than {}% failed",
-        span(policy.monitor_ms),
+        duration::exact(policy.monitor_ms),
         policy.failure_action,
         policy.max_failure_ratio * 100.0
     ));
     match policy.progress_deadline_ms {
-        Some(ms) => text.push_str(&format!(" or nothing moved for {}", span(ms))),
+        Some(ms) => text.push_str(&format!(" or nothing moved for {}", duration::exact(ms))),
         None => text.push_str(", no deadline"),
     }
     if policy.canary != 0 {
@@ -282,7 +283,7 @@ fn update(policy: &UpdateView) -> String {
 
 fn disconnect(policy: &DisconnectView) -> String {
     match policy.after_ms {
-        Some(ms) => format!("{} {}", policy.policy, span(ms)),
+        Some(ms) => format!("{} {}", policy.policy, duration::exact(ms)),
         None => policy.policy.to_owned(),
     }
 }
@@ -320,9 +321,10 @@ fn restart(policy: &RestartView) -> String {
     let delay = match policy.delay_ms {
         Some(ms) => format!("after {ms} ms"),
         None if policy.max_delay_ms == 60_000 => "with back-off".to_owned(),
-        None => format!("with back-off up to {}", span(policy.max_delay_ms)),
+        None => format!("with back-off up to {}", duration::exact(policy.max_delay_ms)),
     };
-    let window = policy.window_ms.map(|ms| format!(" in {}", span(ms))).unwrap_or_default();
+    let window =
+        policy.window_ms.map(|ms| format!(" in {}", duration::exact(ms))).unwrap_or_default();
     let attempts = match policy.max_attempts {
         Some(count) => format!(", at most {count} times{window}"),
         None => String::new(),

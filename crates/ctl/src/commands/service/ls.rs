@@ -3,6 +3,7 @@
 use cluster_client::Error;
 use cluster_client::view::{PortView, ServiceView};
 use cluster_pb::types::v1::Service;
+use cluster_wire::states::{HasState, JobOutcome};
 
 use crate::filter::{Key, has_label, keep};
 use crate::invocation::Invocation;
@@ -103,9 +104,9 @@ pub fn replicas(row: &ServiceView, now: u64) -> String {
         Some(range) => format!("{counts} ({}..{})", range.min_replicas, range.max_replicas),
         None => counts,
     };
-    match (row.spec.task.max_per_node, row.run.as_ref().map(|run| run.outcome.as_str())) {
-        (_, Some("failed")) => format!("{counts}, failed"),
-        (_, Some("timed-out")) => format!("{counts}, timed out"),
+    match (row.spec.task.max_per_node, row.run.as_ref().and_then(HasState::typed)) {
+        (_, Some(JobOutcome::Failed)) => format!("{counts}, failed"),
+        (_, Some(JobOutcome::TimedOut)) => format!("{counts}, timed out"),
         (0, _) => counts,
         (most, _) => format!("{counts} (max {most} per node)"),
     }

@@ -6,6 +6,7 @@ use cluster_client::Error;
 use cluster_client::view::TaskView;
 use cluster_input::quote::{one_line, shortened};
 use cluster_pb::types::v1::Task;
+use cluster_wire::states::{Desired, HasState, Observed};
 
 use crate::filter::{Key, keep};
 use crate::invocation::Invocation;
@@ -86,7 +87,7 @@ impl TaskList {
 
 /// Service by service and slot by slot; within one, what shall run comes first, then the newest attempt.
 pub fn in_order(mut tasks: Vec<Task>) -> impl Iterator<Item = TaskView> {
-    let wanted = |task: &Task| matches!(task.desired_state.as_str(), "ready" | "running");
+    let wanted = |task: &Task| task.is_any(&[Desired::Ready, Desired::Running]);
     tasks.sort_by(|one, other| {
         let key = |task: &Task| {
             (task.slot, !wanted(task), Reverse(task.created_at_ms), Reverse(task.version))
@@ -140,19 +141,22 @@ fn table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
 }
 
 pub fn is_wanted(row: &TaskView) -> bool {
-    matches!(row.desired_state.as_str(), "ready" | "running")
+    row.is_any(&[Desired::Ready, Desired::Running])
 }
 
 fn state(row: &TaskView, now: u64) -> String {
     let since = ago(row.observed_at_ms, now);
-    let waits = row.desired_state == "ready";
-    match (row.observed_state.as_str(), row.not_before_ms.filter(|_| waits)) {
-        (_, Some(next)) if row.crash_loop => {
+    let waits = row.is(Desired::Ready);
+    let state = &row.observed_state;
+    match row.not_before_ms.filter(|_| waits) {
+        Some(next) if row.crash_loop => {
             format!("crash loop, next start {}", until(next, now))
         }
-        (state, Some(next)) if next > now => format!("{state}, starts {}", until(next, now)),
-        ("running", _) if !row.ready && is_wanted(row) => format!("running (not ready) {since}"),
-        (state, _) => format!("{state} {since}"),
+        Some(next) if next > now => format!("{state}, starts {}", until(next, now)),
+        _ if row.is(Observed::Running) && !row.ready && is_wanted(row) => {
+            format!("running (not ready) {since}")
+        }
+        _ => format!("{state} {since}"),
     }
 }
 
@@ -183,11 +187,11 @@ fn why(row: &TaskView) -> String {
     if !row.error.is_empty() {
         return one_line(&row.error);
     }
-    let ended = matches!(row.observed_state.as_str(), "failed" | "rejected" | "complete");
+    let ended = row.is_any(&[Observed::Failed, Observed::Rejected, Observed::Complete]);
     match row.exit_code {
         _ if row.oom => "ran out of memory".to_owned(),
         Some(code) if ended && code != 0 => format!("exited with code {code}"),
-        _ if row.observed_state == "running" && row.ready => match row.beside.as_str() {
+        _ if row.is(Observed::Running) && row.ready => match row.beside.as_str() {
             // What its silent node means for it.
             "" => one_line(&row.message),
             older => format!("in place of {older}"),

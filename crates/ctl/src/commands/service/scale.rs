@@ -7,6 +7,7 @@ use cluster_client::{Client, Error};
 use cluster_pb::control::v1::UpdateServiceRequest;
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::replicas;
+use cluster_wire::states::{Desired, HasState, is_over};
 
 use super::converge::{self, Goal, Patience};
 use super::settings::is_global;
@@ -142,9 +143,8 @@ fn check_shrinks(fewer: u32, named: usize, now: u32) -> Result<(), Error> {
 
 /// The id of a task that is named by its id, the beginning of it, or its name.
 fn resolve(tasks: &[pb::Task], wanted: &str) -> Result<String, Error> {
-    let present = |task: &&pb::Task| {
-        matches!(task.desired_state.as_str(), "ready" | "running") && !ended(task)
-    };
+    let present =
+        |task: &&pb::Task| task.is_any(&[Desired::Ready, Desired::Running]) && !is_over(task);
     let mut named = tasks.iter().filter(present).filter(|task| task_name(task) == wanted);
     // Two tasks of a slot may run beside each other: either names the slot.
     if let Some(task) = named.next() {
@@ -159,10 +159,6 @@ fn resolve(tasks: &[pb::Task], wanted: &str) -> Result<String, Error> {
         _ => Err(Error::refused(format!("--remove: several tasks begin with `{wanted}`"))
             .hint("give more characters of the id")),
     }
-}
-
-fn ended(task: &pb::Task) -> bool {
-    matches!(task.observed_state.as_str(), "complete" | "shutdown" | "failed" | "rejected" | "lost")
 }
 
 #[cfg(test)]

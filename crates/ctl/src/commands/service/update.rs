@@ -131,7 +131,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     args.routes.apply(&mut routed.routes)?;
     routed.scaling = args.settings.scaling(routed.scaling)?;
     let routing = routing::if_changed(service.routing.as_ref(), &routed);
-    check_roles(Some(&before), &mut spec, &mut client).await?;
+    check_roles(Some(&before), &spec, &mut client).await?;
     let file_data = new_contents(&mut spec, &args.change, invocation)?;
     // A tag may lead to something new by now, though it is the same text.
     let asks_for_nothing =
@@ -215,8 +215,7 @@ fn new_contents(
 }
 
 fn is_paused(service: &pb::Service) -> bool {
-    let state = service.rollout.as_ref().map_or("", |rollout| rollout.state.as_str());
-    ["paused", "paused-by-user"].contains(&state)
+    service.rollout.as_ref().is_some_and(cluster_wire::states::is_paused)
 }
 
 fn change(spec: &mut pb::ServiceSpec, args: &Args) -> Result<(), Error> {

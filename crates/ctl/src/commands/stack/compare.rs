@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_client::{Client, Error};
+use cluster_client::Error;
 use cluster_compose::SourcePlace;
 use cluster_compose::stack::{
     COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, EXPOSE_LABEL, ExternalKind, Stack, StackService,
@@ -230,11 +230,7 @@ fn refuse_taken_ports<'a>(
 }
 
 /// Nodes that are managers' machines, or others. Returns what to say about it.
-pub fn place_by_role(
-    member: &mut StackService,
-    present: &Present,
-    client: &Client,
-) -> Option<String> {
+pub fn place_by_role(member: &mut StackService, present: &Present) -> Option<String> {
     let is_manager = member.beside_managers?;
     // Any change runs a job again, so one keeps the addresses that 0.2.0 wrote in place of the role.
     let ended = present.service(&member.spec.name).filter(|it| member.is_job() || has_ended(it));
@@ -246,7 +242,7 @@ pub fn place_by_role(
                 && !task.constraints.iter().any(is_of_role)
         })
     });
-    match kept.or_else(|| present.machines.with_role(is_manager, client)) {
+    match kept.or_else(|| Some(vec![present.machines.with_role(is_manager)?.to_owned()])) {
         Some(constraints) => {
             member.spec.task.get_or_insert_default().constraints.extend(constraints);
             None

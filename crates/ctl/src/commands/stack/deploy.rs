@@ -10,15 +10,15 @@ mod steps;
 use std::collections::BTreeMap;
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{LABEL, Resolve, Stack, StackService, StoredFile};
+use cluster_compose::stack::{LABEL, Resolve, Stack, StoredFile};
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 use cluster_values::secrets::kind_number;
 use cluster_wire::Code;
 
-use self::steps::{Deploy, is_unknown};
+use self::steps::Deploy;
 use super::compare::{admit, gone, notices, place_by_role, refuse_ports_left_behind};
-use super::files::{Files, Project, refuse_missing};
+use super::files::{Files, refuse_missing};
 use super::present::{Present, changed_configs, name_of, unseen_secrets};
 use super::{build, forecast, protection, queue, routes, teardown};
 use crate::commands::service::converge::Patience;
@@ -82,21 +82,15 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut client = invocation.client()?;
     let mut present = Present::read(&mut client, false).await?;
     project.prunes = args.prune;
-    project.learn(&present, &client);
+    project.learn(&present);
     project.check_writable_secrets(&mut client).await?;
-    if !args.dry_run.dry_run {
-        ask_for_routes(&mut project, &present, &mut client).await?;
-    }
     let mut stack = project.stack(invocation)?;
     for member in &mut stack.services {
-        if let Some(notice) = place_by_role(member, &present, &client) {
+        if let Some(notice) = place_by_role(member, &present) {
             invocation.printer.say(&format!("notice: {notice}"));
         }
     }
     let updates = protection::take_updates(&mut stack, &present);
-    if !stack.protection.is_empty() {
-        client.refuse_unless_protects_volumes().await?;
-    }
     admit(&stack, &present)?;
     if !args.prune {
         refuse_ports_left_behind(&stack, &present)?;
@@ -107,17 +101,16 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         unseen_secrets(&stack, &present).iter().for_each(|line| invocation.printer.say(line));
         queue::report_waiting(&mut client, &stack.name, invocation).await?;
         let changed = changed_configs(&stack, &present, &mut client).await?;
-        let all = forecast::all_changes(&stack, &present, &changed, args.prune);
-        let known = forecast::changes(&stack, &present, &changed);
+        let changes = forecast::all_changes(&stack, &present, &changed, args.prune);
         let routes = routes::changes(&stack, &present, args.prune);
         let volumes = updates.iter().flat_map(|update| update.changes()).collect();
-        let plan = dry_run::Plan { changes: all, known, routes, volumes };
+        let plan = dry_run::Plan { changes, routes, volumes };
         dry_run::show_all(invocation, &mut client, &args.dry_run, plan).await?;
         return refuse_missing(&stack.missing);
     }
     // A Traefik that stays needs its files too.
     refuse_missing(&stack.missing)?;
-    dry_run::refuse_invalid(&mut client, forecast::changes(&stack, &present, &[])).await?;
+    dry_run::refuse_invalid(&mut client, forecast::without_removals(&stack, &present)).await?;
     build::images(&mut stack, invocation).await?;
     // The later deploy wins. A change of the earlier one may have been made since the services were read.
     let withdrawn = queue::withdraw_all(&mut client, &stack.name).await?;
@@ -148,32 +141,6 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     deploy.write_all(invocation).await?;
     deploy.finish(invocation).await?;
     invocation.printer.data(&stack.name)
-}
-
-/// In the middle of an upgrade, only a write shows whether all managers know routes. One that changes nothing does so
-/// before a service is touched. Without them labels stay labels, and a file that asks for routes itself is refused.
-async fn ask_for_routes(
-    project: &mut Project,
-    present: &Present,
-    client: &mut Client,
-) -> Result<(), Error> {
-    let needs_routes = |project: &Project| {
-        let has_routes = |member: &StackService| !member.routing.routes.is_empty();
-        project.read().map(|stack| stack.services.iter().any(has_routes))
-    };
-    if present.services.iter().any(|service| service.routing.is_some()) || !needs_routes(project)? {
-        return Ok(());
-    }
-    let request = control::UpdateIngressSettingsRequest::default();
-    let Err(error) = client.update_ingress_settings(request).await else { return Ok(()) };
-    if !is_unknown(&error) {
-        return Err(error);
-    }
-    project.knows_routes = false;
-    match needs_routes(project)? {
-        true => Err(Error { message: format!("the file has routes: {error}"), ..error }),
-        false => Ok(()),
-    }
 }
 
 async fn make_networks(

@@ -59,11 +59,11 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut client = invocation.client()?;
     let present = Present::read(&mut client, false).await?;
     project.prunes = args.prune;
-    project.learn(&present, &client);
+    project.learn(&present);
     project.check_writable_secrets(&mut client).await?;
     let mut stack = project.stack(invocation)?;
     for member in &mut stack.services {
-        place_by_role(member, &present, &client);
+        place_by_role(member, &present);
     }
     let updates = protection::take_updates(&mut stack, &present);
     admit(&stack, &present)?;

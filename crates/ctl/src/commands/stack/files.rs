@@ -54,10 +54,6 @@ pub struct Project {
     pub builds: bool,
     /// Services that the file no longer has are removed.
     pub prunes: bool,
-    /// Until a manager shows that it does not.
-    pub knows_routes: bool,
-    /// The same for Docker sockets.
-    pub serves_docker: bool,
     /// False if a manager is known to be of a release without writable secrets.
     allows_writable_secrets: bool,
     /// Those that the cluster has, once it was asked.
@@ -135,8 +131,6 @@ impl Files {
             profiles,
             builds: false,
             prunes: false,
-            knows_routes: true,
-            serves_docker: true,
             allows_writable_secrets: true,
             volumes: BTreeSet::new(),
             services: Vec::new(),
@@ -232,19 +226,15 @@ impl Project {
             volumes: &self.volumes,
             services: &self.services,
             prunes: self.prunes,
-            knows_routes: self.knows_routes,
-            serves_docker: self.serves_docker,
             allows_writable_secrets: self.allows_writable_secrets,
         };
         read(&around)
     }
 
     /// From now on it is read beside what the cluster has.
-    pub fn learn(&mut self, present: &Present, client: &Client) {
+    pub fn learn(&mut self, present: &Present) {
         self.volumes = present.volumes.iter().map(|volume| volume.name.clone()).collect();
         self.services.clone_from(&present.services);
-        self.knows_routes = client.knows_routes();
-        self.serves_docker = client.serves_docker();
     }
 
     /// Checks whether all managers accept writable secrets, if the stack has any. Otherwise private files stay configs, so

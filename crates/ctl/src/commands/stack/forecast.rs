@@ -15,14 +15,13 @@ use super::present::{Present, stack_of};
 use super::routes::is_in_the_way;
 use crate::commands::service::{check, routing};
 
-/// What a deploy would ask of the managers, but for removals and what they make room for: earlier releases cannot plan
-/// those. Networks and files that are not there yet have no say in it; for configs that are about to change, services get
-/// new tasks.
-pub fn changes(stack: &Stack, present: &Present, changed: &[(i32, String)]) -> Vec<Change> {
-    plan(stack, present, changed, None)
+/// Returns the changes of a deploy that remove and replace no service, for validation.
+pub fn without_removals(stack: &Stack, present: &Present) -> Vec<Change> {
+    plan(stack, present, &[], None)
 }
 
-/// All of it.
+/// Returns all changes of a deploy. Networks and files that do not exist yet are ignored. Services get new tasks for
+/// the configs in `changed`.
 pub fn all_changes(
     stack: &Stack,
     present: &Present,

@@ -50,9 +50,9 @@ impl ClusterView for Present {
         Present::has(self, kind, name)
     }
 
-    fn read_stack(&self, client: &Client, args: &[String]) -> Result<Stack, Error> {
+    fn read_stack(&self, args: &[String]) -> Result<Stack, Error> {
         let mut project = FilesLine::try_parse_from(args).map_err(misspelled)?.files.read()?;
-        project.learn(self, client);
+        project.learn(self);
         for volume in &self.volumes {
             if volume.spec.as_ref().is_some_and(|spec| spec.labels.contains_key(LABEL)) {
                 project.volumes.remove(&volume.name);
@@ -67,10 +67,10 @@ impl ClusterView for Present {
     async fn check_stack(&self, client: &mut Client, stack: &mut Stack) -> Result<(), Error> {
         refuse_missing(&stack.missing)?;
         for member in &mut stack.services {
-            place_by_role(member, self, client);
+            place_by_role(member, self);
         }
         admit(stack, self)?;
-        dry_run::refuse_invalid(client, forecast::changes(stack, self, &[])).await
+        dry_run::refuse_invalid(client, forecast::without_removals(stack, self)).await
     }
 }
 

@@ -7,6 +7,7 @@ use cluster_model::spec::{Check, Probe};
 use cluster_model::task::StatusReason;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
+use cluster_wire::states::{Desired, HasState, JobOutcome, Observed, RolloutState};
 
 use super::show::is_complete;
 
@@ -14,8 +15,7 @@ use super::show::is_complete;
 const RECENT_MS: u64 = 60_000;
 
 pub fn has_failed(service: &pb::Service) -> bool {
-    let outcome = service.run.as_ref().map_or("", |run| run.outcome.as_str());
-    ["failed", "timed-out"].contains(&outcome)
+    service.run.as_ref().is_some_and(|run| run.is_any(&[JobOutcome::Failed, JobOutcome::TimedOut]))
 }
 
 /// All its tasks did what they were for, although it is no job.
@@ -25,13 +25,14 @@ pub fn has_ended(service: &pb::Service) -> bool {
 
 /// Its last update was given up, and may succeed now.
 pub fn is_paused(service: &pb::Service) -> bool {
-    service.rollout.as_ref().is_some_and(|rollout| rollout.state == "paused")
+    service.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutState::Paused))
 }
 
 /// It runs as it should, and not only for the moment.
 pub async fn is_well(client: &mut Client, service: &pb::Service) -> Result<bool, Error> {
-    let rollout = service.rollout.as_ref().map_or("", |rollout| rollout.state.as_str());
-    if !is_complete(service) || rollout.starts_with("paused") {
+    if !is_complete(service)
+        || service.rollout.as_ref().is_some_and(cluster_wire::states::is_paused)
+    {
         return Ok(false);
     }
     let now = client.clock().now_ms();
@@ -40,7 +41,7 @@ pub async fn is_well(client: &mut Client, service: &pb::Service) -> Result<bool,
 
 fn is_in_doubt(task: &pb::Task, now: u64) -> bool {
     let is_new = now.saturating_sub(task.started_at_ms) < RECENT_MS;
-    is_unhealthy(task) || task.observed_state == "running" && task.restarts > 0 && is_new
+    is_unhealthy(task) || task.is(Observed::Running) && task.restarts > 0 && is_new
 }
 
 /// As workers say it of tasks that go on all the same.
@@ -58,7 +59,7 @@ pub async fn unhealthy(client: &mut Client, service: &str) -> Result<Option<Stri
 async fn tasks(client: &mut Client, service: &str) -> Result<Vec<pb::Task>, Error> {
     let request = control::ListTasksRequest { service: service.to_owned(), ..Default::default() };
     let tasks = client.list_tasks(request).await?.tasks.into_iter();
-    Ok(tasks.filter(|task| task.desired_state == "running").collect())
+    Ok(tasks.filter(|task| task.is(Desired::Running)).collect())
 }
 
 /// How long a service's own check may go on before it says that the service is not healthy.

@@ -6,6 +6,7 @@ use cluster_client::Error;
 use cluster_client::view::ServiceView;
 use cluster_pb::control::v1::QueuedChange;
 use cluster_pb::types::v1::Service;
+use cluster_wire::states::{HasState, JobOutcome};
 use serde::Serialize;
 
 use super::present::{Present, is_of, stack_of, unknown};
@@ -106,7 +107,7 @@ pub async fn ls(args: &LsArgs, invocation: &mut Invocation) -> Result<(), Error>
 
 pub fn is_complete(service: &Service) -> bool {
     match &service.run {
-        Some(run) => run.outcome == "succeeded",
+        Some(run) => run.is(JobOutcome::Succeeded),
         None => service.running + service.completed >= service.desired && service.outdated == 0,
     }
 }

@@ -7,10 +7,10 @@ use cluster_client::{Client, Error};
 use cluster_compose::stack::{DEPENDS_ON_LABEL, stop_groups};
 use cluster_pb::control::v1::RemoveServiceRequest;
 use cluster_pb::types::v1 as pb;
+use cluster_wire::states::{HasState, NodeState, is_over};
 
 use super::present::name_of;
 use super::rm::is_gone;
-use crate::commands::run::is_over;
 use crate::invocation::Invocation;
 
 /// The stop grace period of a service that sets none.
@@ -57,7 +57,7 @@ async fn await_exit(
     let is_stopping = |task: &&pb::Task| {
         !is_over(task)
             && ids.contains(&task.service_id)
-            && nodes.iter().any(|node| node.id == task.node_id && node.state == "ready")
+            && nodes.iter().any(|node| node.id == task.node_id && node.is(NodeState::Ready))
     };
     let started = Instant::now();
     loop {

@@ -7,6 +7,7 @@ use cluster_client::view::{
     FailuresView, InUseView, NodeUsageView, ServiceUsageView, TaskUsageView,
 };
 use cluster_pb::control::v1::{GetUsageRequest, GetUsageResponse, InUse};
+use cluster_wire::states::{HasState, NodeState};
 use serde::Serialize;
 
 use crate::output::Table;
@@ -137,7 +138,7 @@ impl Row {
                 (view.node.clone(), failures(&view.last_hour, *oom_kills))
             }
             Row::Node(node) => (
-                if node.state == "ready" { node.tasks.to_string() } else { node.state.clone() },
+                if node.is(NodeState::Ready) { node.tasks.to_string() } else { node.state.clone() },
                 node.disk_free_bytes.map_or(GAP.to_owned(), bytes),
             ),
         };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cluster_client::{Client, Error};
+use cluster_input::duration;
 use cluster_input::quote::one_line;
 use cluster_model::alerts::WarningKind;
 use cluster_pb::control::v1::{
@@ -19,7 +20,7 @@ use super::{all, part, part_of};
 use crate::invocation::Invocation;
 use crate::local_time::Zone;
 use crate::output::{Format, Table};
-use crate::text::{ago, bytes, span};
+use crate::text::{ago, bytes};
 
 /// A worker reads the list from the repository, which takes longer than a manager's own answers.
 const LISTING: Duration = Duration::from_secs(25);
@@ -188,7 +189,11 @@ fn progress(
 pub fn restore_time(size: u64) -> String {
     let seconds = size.div_ceil(RESTORED_BYTES_PER_S).max(1);
     let rounded = if seconds < 600 { seconds } else { seconds.next_multiple_of(60) };
-    format!("about {} at {} MB/s", span(rounded * 1000), RESTORED_BYTES_PER_S / 1_000_000)
+    format!(
+        "about {} at {} MB/s",
+        duration::exact(rounded * 1000),
+        RESTORED_BYTES_PER_S / 1_000_000
+    )
 }
 
 /// `volumes` must have been read before: a backup that is made in between is not missing.

@@ -1,5 +1,6 @@
 //! The flags that protect a volume's data, and what a change of them costs.
 
+use cluster_input::duration;
 use cluster_model::volume::backups::Keep;
 use cluster_model::volume::copies::LEASE_STOP_MS;
 use cluster_model::volume::protection::{BTRFS_SIZE_MIN, MAX_LOSS_MS, SNAPSHOTS_WITH_COPIES};
@@ -13,7 +14,7 @@ use serde::Serialize;
 
 use super::given;
 use crate::flags::switch;
-use crate::text::{bytes, span};
+use crate::text::bytes;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Protection")]
@@ -109,9 +110,9 @@ impl ProtectionView {
     pub fn written(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
         KEYS.into_iter().zip([
             self.copies.to_string(),
-            span(self.max_loss_ms),
+            duration::exact(self.max_loss_ms),
             self.snapshots.to_string(),
-            self.backup_every_ms.map_or("off".to_owned(), span),
+            self.backup_every_ms.map_or("off".to_owned(), duration::exact),
             self.backup_keep.clone(),
             self.backup_command.clone().unwrap_or_default(),
             self.restore_command.clone().unwrap_or_default(),
@@ -172,7 +173,7 @@ impl Costs {
                 "Each part of {} takes its size on a second node too. A task stops when its node has reached neither \
                  that one nor a manager for {}.",
                 volume.name,
-                span(LEASE_STOP_MS)
+                duration::exact(LEASE_STOP_MS)
             ));
         }
         let has_backup = |part: &VolumePart| part.backups.iter().any(|it| it.last.is_some());

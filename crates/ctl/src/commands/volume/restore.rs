@@ -103,7 +103,6 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         return cancel::run(named, args.output, invocation).await;
     }
     let mut client = invocation.client()?;
-    client.refuse_unless_protects_volumes().await?;
     let volumes = all(false, false, invocation).await?;
     let (shown, earlier, members) = Earlier::find(args, named, aside, &volumes, invocation).await?;
     let target = Target::of(shown, &volumes);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use cluster_client::Error;
+use cluster_input::duration;
+use cluster_wire::states::{CopyStatus, HasState};
 
 use super::protection::ProtectionView;
 use super::view::{OutcomeView, PartView, VolumeView};
@@ -10,7 +12,7 @@ use super::{all, unknown};
 use crate::invocation::{Invocation, for_each};
 use crate::local_time::Zone;
 use crate::output::{Format, Show, Table, pairs};
-use crate::text::{age, ago, bytes, moment, span};
+use crate::text::{ago, bytes, moment};
 
 #[derive(Debug, clap::Args)]
 pub struct LsArgs {
@@ -79,9 +81,9 @@ impl PartView {
             Some(second.node.clone()),
             second.node_down.then(|| "down".to_owned()),
             // On a node that is down it gets nothing, whatever was last known of it.
-            (second.state != "current" || second.age_ms.is_none() && !second.node_down)
+            (!second.is(CopyStatus::Current) || second.age_ms.is_none() && !second.node_down)
                 .then(|| second.state.clone()),
-            second.age_ms.map(|ms| format!("{} old", age(ms))),
+            second.age_ms.map(|ms| format!("{} old", duration::rounded(ms))),
         ];
         facts.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
@@ -232,10 +234,10 @@ fn describe(volume: &VolumeView, now_ms: u64) -> String {
 fn protection(set: &ProtectionView) -> String {
     let every = set
         .backup_every_ms
-        .map(|ms| format!("a backup every {}, keeping {}", span(ms), set.backup_keep));
+        .map(|ms| format!("a backup every {}, keeping {}", duration::exact(ms), set.backup_keep));
     let facts = [
         (set.copies > 1)
-            .then(|| format!("a second copy, at most {} behind", span(set.max_loss_ms))),
+            .then(|| format!("a second copy, at most {} behind", duration::exact(set.max_loss_ms))),
         (set.snapshots > 0).then(|| format!("snapshots before the last {} updates", set.snapshots)),
         every,
         set.backup_command.as_ref().map(|command| format!("dumps by `{command}`")),

@@ -1,8 +1,10 @@
 //! `volume takeover VOLUME[/PART]`
 
 use cluster_client::Error;
+use cluster_input::duration;
 use cluster_model::volume::copies::LEASE_OVER_MS;
 use cluster_pb::control::v1::{SecondCopy, TakeOverVolumeRequest, Volume, VolumePart};
+use cluster_wire::states::{CopyStatus, HasState};
 use serde::Serialize;
 
 use super::protection::ProtectionView;
@@ -12,7 +14,6 @@ use crate::commands::service::converge::Patience;
 use crate::consent::Consent;
 use crate::invocation::Invocation;
 use crate::output::Format;
-use crate::text::{age, span};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -55,7 +56,6 @@ struct TakeoverView {
 
 pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    client.refuse_unless_protects_volumes().await?;
     let (name, part) = part(&args.part);
     let volume = measured(&name, invocation).await?;
     let found = part_of(&volume, &part)?;
@@ -92,7 +92,7 @@ fn usable_copy<'a>(
     part: &'a VolumePart,
 ) -> Result<&'a SecondCopy, Error> {
     // A late copy may also take over from a home whose disk has failed, which only the managers know.
-    let is_late = part.second.as_ref().is_some_and(|second| second.state == "late");
+    let is_late = part.second.as_ref().is_some_and(|second| second.is(CopyStatus::Late));
     if !(part.node_down || part.lost || is_late) {
         let error = Error::refused(format!("{}, the home of {shown}, is not down", part.node));
         return Err(
@@ -102,11 +102,11 @@ fn usable_copy<'a>(
     let restore = format!("`clusterctl volume restore {shown}` brings back its newest backup");
     match &part.second {
         None => Err(Error::refused(format!("{shown} has no second copy")).hint(restore)),
-        Some(second) if second.state == "filling" => {
+        Some(second) if second.is(CopyStatus::Filling) => {
             let message = format!("the second copy of {shown} on {} is not whole", second.node);
             Err(Error::refused(message).hint(restore))
         }
-        Some(second) if second.state == "late" && !args.accept_loss && !second.takes_over => {
+        Some(second) if second.is(CopyStatus::Late) && !args.accept_loss && !second.takes_over => {
             let (node, how_old) = (&second.node, how_old(second));
             let message = format!("the second copy of {shown} on {node} is late: {how_old}");
             let hint = "--accept-loss goes on with the copy, without what was written since";
@@ -117,7 +117,9 @@ fn usable_copy<'a>(
 }
 
 fn how_old(second: &SecondCopy) -> String {
-    second.age_ms.map_or("its age is unknown".to_owned(), |ms| format!("it is {} old", age(ms)))
+    second.age_ms.map_or("its age is unknown".to_owned(), |ms| {
+        format!("it is {} old", duration::rounded(ms))
+    })
 }
 
 fn costs(
@@ -128,9 +130,9 @@ fn costs(
     second: &SecondCopy,
 ) -> Vec<String> {
     let (home, node) = (if part.lost { "its home" } else { &part.node }, &second.node);
-    let lacks = match second.state.as_str() {
-        "current" => {
-            let max_loss = span(ProtectionView::of(volume.spec.as_ref()).max_loss_ms);
+    let lacks = match second.typed() {
+        Some(CopyStatus::Current) => {
+            let max_loss = duration::exact(ProtectionView::of(volume.spec.as_ref()).max_loss_ms);
             format!("It lacks at most the last {max_loss} before {home} lost contact.")
         }
         _ => format!("It is late: {}, and lacks all that was written since.", how_old(second)),
@@ -147,7 +149,7 @@ fn costs(
         ),
         false => format!(
             "It waits until the task on {home} has surely stopped, which takes about {}.",
-            span(LEASE_OVER_MS)
+            duration::exact(LEASE_OVER_MS)
         ),
     });
     costs

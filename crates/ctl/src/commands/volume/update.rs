@@ -6,6 +6,7 @@ use cluster_client::Error;
 use cluster_pb::control::v1::{UpdateVolumeRequest, Volume, VolumePart};
 use cluster_values::amount::bytes;
 use cluster_values::label::{Label, label};
+use cluster_wire::states::{CopyStatus, HasState};
 
 use super::protection::{self, Costs, ProtectionView};
 use super::waiting::{self, Progress, Watch};
@@ -70,7 +71,6 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         (!change.is_empty()).then(|| change.of_existing_volume(spec.protection.as_ref()));
     let mut client = invocation.client()?;
     if !change.is_empty() {
-        client.refuse_unless_protects_volumes().await?;
         let costs = Costs::of(&found, &spec);
         let consent = Consent { yes: args.consent.yes || !costs.needs_consent };
         consent.ask(&mut invocation.printer, &costs.lines)?;
@@ -158,7 +158,7 @@ fn protected(before: &Volume, volume: &Volume) -> Result<Progress<Vec<String>>, 
         };
         let copy = format!("{shown}: its second copy on {}", second.node);
         return Ok(match second.trouble.as_str() {
-            _ if second.state == "current" => continue,
+            _ if second.is(CopyStatus::Current) => continue,
             _ if second.node_down || part.node_down => {
                 Progress::Held(format!("{copy} waits for a node that is down"))
             }

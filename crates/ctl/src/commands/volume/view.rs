@@ -83,6 +83,8 @@ pub struct SecondCopyView {
     pub takes_over: bool,
 }
 
+cluster_wire::state_fields! { SecondCopyView { state: CopyStatus } }
+
 #[derive(Debug, Serialize)]
 pub struct SnapshotView {
     pub number: u64,

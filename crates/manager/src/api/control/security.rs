@@ -6,7 +6,8 @@ use cluster_model::cluster::Secret;
 use cluster_model::security::NewCa;
 use cluster_model::{Command, NodeId, Secure, State};
 use cluster_pb::control::v1 as pb;
-use cluster_wire::{Code, Failure, object};
+use cluster_wire::states::StateName;
+use cluster_wire::{Code, Failure};
 
 use crate::context::Context;
 use crate::lookup;
@@ -145,7 +146,7 @@ fn rotation(state: &State) -> Option<pb::CaRotation> {
             id: id.to_string(),
             name: name.cloned().unwrap_or_default(),
             role: if worker.is_some() { "worker" } else { "manager" }.to_owned(),
-            state: worker.map_or("", |node| object::node_state_to_str(node.state)).to_owned(),
+            state: worker.map_or("", |node| node.state.name()).to_owned(),
             waited_for: waits.contains(id),
         }
     };

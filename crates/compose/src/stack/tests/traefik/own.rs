@@ -19,14 +19,12 @@ const FILE: &str = "services:
 secrets: {token: {environment: TOKEN}}
 ";
 
-fn beside(text: &str, services: &[pb::Service], prunes: bool, knows_routes: bool) -> Stack {
+fn beside(text: &str, services: &[pb::Service], prunes: bool) -> Stack {
     let variables = |_: &str| Some("t0".to_owned());
     let around = Surroundings {
         variables: &variables,
         services,
         prunes,
-        knows_routes,
-        serves_docker: knows_routes,
         ..surroundings(Path::new("/nonexistent"))
     };
     read_text(text, &around).unwrap()
@@ -34,7 +32,7 @@ fn beside(text: &str, services: &[pb::Service], prunes: bool, knows_routes: bool
 
 /// The file's Traefik, as a cluster has it.
 fn running(name: &str) -> pb::Service {
-    let kept = beside(&format!("x-own-traefik: keep\n{FILE}"), &[], false, true);
+    let kept = beside(&format!("x-own-traefik: keep\n{FILE}"), &[], false);
     assert_eq!((kept.services.len(), routes_of(&kept).len(), told(&kept).len()), (2, 0, 0));
     let spec = pb::ServiceSpec { name: name.into(), ..kept.services[0].spec.clone() };
     pb::Service { spec: Some(spec), ..Default::default() }
@@ -80,11 +78,11 @@ fn a_traefik_that_may_do_more_stays() {
 fn a_traefik_that_runs_is_replaced_only_when_the_file_says_so() {
     let cluster = [running("shop_proxy")];
     for prunes in [false, true] {
-        let stack = beside(FILE, &cluster, prunes, true);
+        let stack = beside(FILE, &cluster, prunes);
         assert_eq!((stack.services.len(), routes_of(&stack).len()), (2, 0));
         assert!(told(&stack).contains("`proxy`, already runs"), "{}", told(&stack));
     }
-    let stack = beside(&format!("x-own-traefik: replace\n{FILE}"), &cluster, true, true);
+    let stack = beside(&format!("x-own-traefik: replace\n{FILE}"), &cluster, true);
     assert_eq!((stack.services.len(), routes_of(&stack).len()), (1, 1));
 }
 
@@ -94,16 +92,15 @@ fn labels_give_way_to_what_the_cluster_has() {
     let routing = Some(pb::Routing { routes: vec![route("a.test").unwrap()], scaling: None });
     let spec = Some(pb::ServiceSpec { name: "blog".into(), ..Default::default() });
     let blog = pb::Service { routing, spec, ..Default::default() };
-    for (cluster, knows_routes, said) in [
-        (vec![running("edge")], true, "port 80, which service `edge` has"),
-        (vec![running("shop_old")], true, "port 80, which service `shop_old` has"),
-        (vec![blog], true, "service `blog` has the route a.test"),
-        (Vec::new(), false, "a release without routes"),
+    for (cluster, said) in [
+        (vec![running("edge")], "port 80, which service `edge` has"),
+        (vec![running("shop_old")], "port 80, which service `shop_old` has"),
+        (vec![blog], "service `blog` has the route a.test"),
     ] {
-        let stack = beside(&text, &cluster, false, knows_routes);
+        let stack = beside(&text, &cluster, false);
         assert!(routes_of(&stack).is_empty() && told(&stack).contains(said), "{}", told(&stack));
     }
-    assert_eq!(routes_of(&beside(&text, &[running("shop_old")], true, true)), ["web a.test"]);
+    assert_eq!(routes_of(&beside(&text, &[running("shop_old")], true)), ["web a.test"]);
 }
 
 fn with_flags(flags: &str) -> String {
@@ -118,7 +115,7 @@ fn in_host_network(address: &str) -> String {
 
 #[test]
 fn traefik_on_both_ports_of_the_host_is_replaced() {
-    let stack = beside(&in_host_network(":80"), &[], false, true);
+    let stack = beside(&in_host_network(":80"), &[], false);
     assert_eq!((stack.services.len(), routes_of(&stack).len()), (1, 1), "{}", told(&stack));
 }
 
@@ -147,7 +144,7 @@ fn files_with_unsupported_settings() -> Vec<(String, &'static str)> {
 #[test]
 fn traefik_with_an_unsupported_setting_stays() {
     for (text, expected) in files_with_unsupported_settings() {
-        let stack = beside(&text, &[], false, true);
+        let stack = beside(&text, &[], false);
         let notices = told(&stack);
         assert_eq!((stack.services.len(), routes_of(&stack).len()), (2, 0), "{text}");
         assert!(notices.contains(expected) && !notices.contains("hidden"), "{notices}");
@@ -157,14 +154,14 @@ fn traefik_with_an_unsupported_setting_stays() {
 #[test]
 fn redeploy_keeps_the_routes_that_replaced_a_traefik_with_unsupported_settings() {
     for (text, expected) in files_with_unsupported_settings() {
-        let first = beside(&format!("x-own-traefik: replace\n{text}"), &[], false, true);
+        let first = beside(&format!("x-own-traefik: replace\n{text}"), &[], false);
         let StackService { mut spec, routing, .. } = first.services[0].clone();
         spec.labels.remove(COMPOSE_RULES_LABEL);
         assert_eq!(routing.routes.len(), 1);
         let deployed =
             [pb::Service { spec: Some(spec), routing: Some(routing), ..Default::default() }];
         for prunes in [false, true] {
-            let again = beside(&text, &deployed, prunes, true);
+            let again = beside(&text, &deployed, prunes);
             assert_eq!((again.services.len(), routes_of(&again)), (1, routes_of(&first)));
             assert!(told(&again).contains(expected), "{}", told(&again));
         }
@@ -179,6 +176,6 @@ fn harmless_settings_do_not_keep_a_traefik() {
          --entrypoints.a.forwardedheaders.insecure=false, --entrypoints.a.observability.accesslogs=false, \
          --experimental.otlplogs, --entrypoints.a=true, --certificatesresolvers.r=true",
     );
-    let stack = beside(&text, &[], false, true);
+    let stack = beside(&text, &[], false);
     assert_eq!((stack.services.len(), routes_of(&stack).len()), (1, 1), "{}", told(&stack));
 }

@@ -1,12 +1,13 @@
 //! `cluster ca info`
 
 use cluster_client::Error;
+use cluster_input::duration;
 use cluster_pb::control::v1::{CaRotation, GetSecurityRequest, GetSecurityResponse};
 use serde::Serialize;
 
 use crate::invocation::Invocation;
 use crate::output::{Format, Show, Table, pairs};
-use crate::text::{moment, span};
+use crate::text::moment;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -100,7 +101,10 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
         ("valid until", moment(view.ca_not_after.saturating_mul(1000))),
         ("replaced", replaced),
         ("change", change),
-        ("certificates", format!("live for {}", span(view.cert_validity_s.saturating_mul(1000)))),
+        (
+            "certificates",
+            format!("live for {}", duration::exact(view.cert_validity_s.saturating_mul(1000))),
+        ),
         ("autolock", if view.autolock { "on" } else { "off" }.to_owned()),
         ("removed", format!("{} nodes are refused", view.removed_nodes)),
     ]);

@@ -9,6 +9,7 @@ use cluster_pb::control::v1::{
     CaRotation, GetSecurityRequest, ListUsersRequest, RotateCaRequest, User,
 };
 use cluster_values::duration::duration;
+use cluster_wire::states::{CaPhase, HasState, NodeState, StateName};
 
 use crate::commands::context::renew::renew;
 use crate::invocation::Invocation;
@@ -41,7 +42,7 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     let mut client = invocation.client()?;
     let security = client.get_security(GetSecurityRequest { stale: false }).await?;
     // Later nobody can renew any more.
-    if security.rotation.as_ref().is_none_or(|rotation| rotation.phase != RETIRE) {
+    if security.rotation.as_ref().is_none_or(|rotation| !rotation.is(CaPhase::Retire)) {
         let warning = who_must_renew(&mut client).await;
         invocation.printer.say(&warning);
     }
@@ -70,9 +71,6 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     }
     invocation.printer.data(&digest)
 }
-
-/// The phase in which nodes drop the old CA.
-const RETIRE: &str = "retire";
 
 /// Said before anything is changed: mostly the old CA is gone within seconds.
 async fn who_must_renew(client: &mut Client) -> String {
@@ -121,19 +119,19 @@ async fn follow(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
 }
 
 fn line(rotation: &CaRotation) -> String {
-    let phase = match rotation.phase.as_str() {
-        "reissue" => "new certificates",
-        "retire" => "removing the old CA",
-        other => other,
+    let phase = match rotation.typed() {
+        Some(CaPhase::Reissue) => "new certificates",
+        Some(CaPhase::Retire) => "removing the old CA",
+        None => &rotation.phase,
     };
     let waits: Vec<String> = rotation
         .missing
         .iter()
         .filter(|node| node.waited_for)
         .take(NAMED_MAX)
-        .map(|node| match node.state.as_str() {
-            "" | "ready" => node.name.clone(),
-            state => format!("{} ({state})", node.name),
+        .map(|node| match NodeState::from_name(&node.state) {
+            Some(NodeState::Ready) | None => node.name.clone(),
+            Some(_) => format!("{} ({})", node.name, node.state),
         })
         .collect();
     let waits = match waits.is_empty() {

@@ -7,6 +7,7 @@ use cluster_pb::control::v1::update_ingress_settings_request::List;
 use cluster_pb::control::v1::{AcmeBinding, UpdateIngressSettingsRequest};
 use cluster_values::constraint::constraint;
 use cluster_values::route::range;
+use cluster_wire::error::split_field;
 
 use crate::flags::{pem, switch, text_file};
 
@@ -86,8 +87,7 @@ impl Ingress {
 
 /// Replaces the field in a manager's error by the flag that set it.
 pub fn explain(error: Error) -> Error {
-    let named = error.message.strip_prefix("field `").and_then(|rest| rest.split_once("`: "));
-    let Some((field, problem)) = named else { return error };
+    let Some((field, problem)) = split_field(&error.message) else { return error };
     let flag = match field.split(['.', '[']).next().unwrap_or_default() {
         "trusted_proxies" => "trusted-proxy".to_owned(),
         "nodes" => "ingress-nodes".to_owned(),

@@ -6,6 +6,7 @@ use cluster_client::Error;
 use cluster_compose::stack::LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
+use cluster_wire::states::{HasState, RolloutKind, is_paused};
 
 use super::ports::{PortBaseline, published_ports};
 use crate::output::Printer;
@@ -127,10 +128,10 @@ impl Goal {
     /// An update that was paused before is no better than one that is paused from now on.
     pub fn whoever_paused(self) -> Self {
         let rollout = self.before.rollout.as_ref();
-        let Some(paused) = rollout.filter(|rollout| rollout.state.starts_with("paused")) else {
+        let Some(paused) = rollout.filter(|rollout| is_paused(rollout)) else {
             return self;
         };
-        let going_back = paused.kind == "rollback";
+        let going_back = paused.is(RolloutKind::Rollback);
         Self { before: Before { rollout: None, going_back, ..self.before }, ..self }
     }
 
@@ -146,7 +147,7 @@ impl Goal {
     /// A user's word on the rollout changes the service at `index`, but not its version.
     pub fn steered(service: &pb::Service, index: u64) -> Self {
         let goal = Self::changed(service, service.version);
-        let going_back = service.rollout.as_ref().is_some_and(|r| r.kind == "rollback");
+        let going_back = service.rollout.as_ref().is_some_and(|r| r.is(RolloutKind::Rollback));
         Self { index, before: Before { rollout: None, going_back, ..goal.before }, ..goal }
     }
 }

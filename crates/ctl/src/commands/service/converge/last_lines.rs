@@ -7,6 +7,7 @@ use cluster_input::quote::one_line;
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::types::v1 as pb;
+use cluster_wire::states::{HasState, Observed};
 
 use crate::invocation::Invocation;
 
@@ -48,7 +49,7 @@ async fn read(service: &str, client: &mut Client) -> Option<Vec<control::LogLine
 /// Whether the task's program ran. A task that never passed its probes has no start time.
 pub(super) fn has_started(task: &pb::Task) -> bool {
     task.started_at_ms > 0
-        || ["starting", "failed", "complete"].contains(&task.observed_state.as_str())
+        || task.is_any(&[Observed::Starting, Observed::Failed, Observed::Complete])
 }
 
 fn speaker(tasks: &[pb::Task]) -> Option<&pb::Task> {
@@ -56,7 +57,7 @@ fn speaker(tasks: &[pb::Task]) -> Option<&pb::Task> {
     let spoke = tasks.iter().filter(|task| task.revision == newest && has_started(task));
     // One that failed has more to say than others that run.
     spoke.max_by_key(|task| {
-        (["failed", "complete"].contains(&task.observed_state.as_str()), task.started_at_ms)
+        (task.is_any(&[Observed::Failed, Observed::Complete]), task.started_at_ms)
     })
 }
 

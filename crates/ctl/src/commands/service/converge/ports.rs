@@ -14,6 +14,7 @@ use cluster_pb::control::v1::{ExecStart, ListTasksRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::update_policy::FailureAction;
 use cluster_wire::Code;
+use cluster_wire::states::{Desired, HasState};
 
 use super::Patience;
 use crate::output::Printer;
@@ -148,7 +149,7 @@ async fn closed_ports(
 ) -> Result<Vec<ClosedPort>, Error> {
     let request = ListTasksRequest { service: service.to_owned(), ..Default::default() };
     let tasks = client.list_tasks(request).await?.tasks;
-    let ready = tasks.iter().filter(|task| task.ready && task.desired_state == "running");
+    let ready = tasks.iter().filter(|task| task.ready && task.is(Desired::Running));
     let mut remaining: Vec<u32> = ports.iter().copied().collect();
     let mut result = Err(Error::refused("no task is ready"));
     for task in ready.take(SAMPLE_SIZE) {

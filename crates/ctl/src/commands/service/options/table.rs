@@ -1,6 +1,7 @@
 //! The table of container options. `--help` and `service inspect` list them in this order.
 
 use clap::ArgAction;
+use cluster_input::duration;
 use cluster_model::spec::{ContainerOptions, EndpointMode, Host, Tmpfs, Ulimit};
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::{bytes, pids};
@@ -9,7 +10,7 @@ use cluster_values::secrets::{config, secret, variable};
 
 use super::edit;
 use super::input::{Capabilities, HealthFlag, Input, List, Switch, Value, flag};
-use crate::text::{bytes as size, span};
+use crate::text::bytes as size;
 
 pub struct Row {
     /// The field as errors name it, after `options.`.
@@ -378,12 +379,12 @@ pub const TABLE: &[Row] = &[
     Row {
         field: "image_check.interval",
         input: &HealthFlag("health-interval"),
-        show: |options| optional(options.image_check.interval_ms.map(span)),
+        show: |options| optional(options.image_check.interval_ms.map(duration::exact)),
     },
     Row {
         field: "image_check.timeout",
         input: &HealthFlag("health-timeout"),
-        show: |options| optional(options.image_check.timeout_ms.map(span)),
+        show: |options| optional(options.image_check.timeout_ms.map(duration::exact)),
     },
     Row {
         field: "image_check.retries",
@@ -393,12 +394,12 @@ pub const TABLE: &[Row] = &[
     Row {
         field: "image_check.start_period",
         input: &HealthFlag("health-start-period"),
-        show: |options| optional(options.image_check.start_period_ms.map(span)),
+        show: |options| optional(options.image_check.start_period_ms.map(duration::exact)),
     },
     Row {
         field: "image_check.start_interval",
         input: &HealthFlag("health-start-interval"),
-        show: |options| optional(options.image_check.start_interval_ms.map(span)),
+        show: |options| optional(options.image_check.start_interval_ms.map(duration::exact)),
     },
     Row {
         field: "keep_unhealthy",

@@ -1,6 +1,7 @@
 //! `service rollback --with-data SERVICE`: the volumes go back to their snapshots too.
 
 use cluster_client::{Client, Error};
+use cluster_input::duration;
 use cluster_pb::control::v1::{RollBackDataRequest, RolledBackPart, Volume, VolumePart};
 use cluster_pb::types::v1::Service;
 use serde::Serialize;
@@ -13,7 +14,6 @@ use crate::commands::volume::waiting::{Begun, Watch};
 use crate::invocation::Invocation;
 use crate::local_time::Zone;
 use crate::output::Format;
-use crate::text::age;
 
 #[derive(Serialize)]
 struct RollbackView {
@@ -91,7 +91,7 @@ fn cost(PartView { part, snapshot, set_aside }: &PartView, zone: &Zone, now_ms: 
         "Data of {part} goes back to {}, before revision {}. The writes of {} are kept as {} until {}.",
         zone.show(snapshot.at_ms),
         snapshot.before_revision,
-        age(now_ms.saturating_sub(snapshot.at_ms)),
+        duration::rounded(now_ms.saturating_sub(snapshot.at_ms)),
         set_aside.name,
         zone.show(set_aside.until_ms)
     )

@@ -3,8 +3,8 @@
 //! *Flow.* All are sent at once; those that must wait for others are queued, and the managers make these changes in
 //! order. The rest only shows how that goes. What is as it should be is not touched.
 //! *On failure* of a service, those that depend on it stay as they were, and the others go on. Ctrl-C, a terminal that
-//! closes or a lost connection end only the wait. Managers before 0.3.0 have no queue: with them the deploy waits here
-//! before each service, and nothing more is begun once it has ended.
+//! closes or a lost connection end only the wait. A service that takes over a port or route from another cannot be
+//! queued. From that service on, the deploy waits for dependencies itself, and starts nothing more once it has ended.
 //! *Beside* another deploy of the stack the later one wins, and the earlier one ends.
 
 mod follow;
@@ -22,7 +22,6 @@ use tokio::signal::unix::SignalKind;
 
 use self::wait::interrupted;
 use self::write::Written;
-pub(super) use self::write::is_unknown;
 use super::Args;
 use super::left::Left;
 use super::order::{self, Unfinished};
@@ -116,16 +115,14 @@ impl<'a> Deploy<'a> {
                 Box::pin(self.follow(member, invocation)).await?;
             }
         }
-        if let Some(next) = open.front() {
-            let why = match self.in_the_way_of(next).first() {
-                Some(holder) => {
-                    format!("service {} takes over from {}", next.spec.name, name_of(holder))
-                }
-                None => "a manager is older than 0.3.0".to_owned(),
-            };
-            let line =
-                format!("notice: {why}, so this command has to wait for dependencies itself");
-            invocation.printer.say(&line);
+        if let Some(next) = open.front()
+            && let Some(holder) = self.in_the_way_of(next).first()
+        {
+            invocation.printer.say(&format!(
+                "notice: service {} takes over from {}, so this command has to wait for dependencies itself",
+                next.spec.name,
+                name_of(holder)
+            ));
         }
         while let Some(member) = open.front().copied() {
             let is_met = self.meets_dependencies(member, invocation).await?;
@@ -161,21 +158,14 @@ impl<'a> Deploy<'a> {
             let candidates = positions.into_iter().map(|position| &self.stack.services[*position]);
             let after = order::dependencies(member, candidates, &self.present, &self.unfinished);
             // What others give up for it would be served by nobody while it is queued.
-            let can_wait = self.client.queues_changes() && self.in_the_way_of(member).is_empty();
-            if !after.is_empty() && !can_wait {
+            if !after.is_empty() && !self.in_the_way_of(member).is_empty() {
                 break;
             }
             open.pop_front();
             if after.is_empty() {
                 Box::pin(self.write_now(member, invocation)).await?;
-                continue;
-            }
-            match Box::pin(self.write(member, &after, invocation)).await {
-                Err(error) if is_unknown(&error) => {
-                    open.push_front(member);
-                    break;
-                }
-                written => written?,
+            } else {
+                Box::pin(self.write(member, &after, invocation)).await?;
             }
         }
         Ok(())

@@ -2,27 +2,17 @@
 
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{
-    CreateServiceRequest, CreateServiceResponse, ForecastRequest, ForecastResponse,
-    ListServicesRequest, ListServicesResponse, RemoveServiceRequest, RemoveServiceResponse,
-    ReplacedService, UpdateServiceRequest, Volume, VolumePart,
+    CreateServiceRequest, CreateServiceResponse, ForecastRequest, ListServicesRequest,
+    ListServicesResponse, RemoveServiceRequest, ReplacedService, UpdateServiceRequest, Volume,
+    VolumePart,
 };
 use cluster_pb::types::v1 as pb;
 use cluster_wire::{Code, Failure};
 use rustix::process::{Signal, getpid, kill_process};
 
-use super::{WEB, refuse_new, run, service, specs, stored, with};
+use super::{refuse_new, run, specs, stored, with};
 use crate::testing::fake::{FakeManager, Script};
 use crate::testing::runs_alone_instead;
-
-/// Not every manager can replace a service in one step.
-fn older(mut script: Script) -> Script {
-    script.own.push(Box::new(|request| {
-        request.downcast_ref::<CreateServiceRequest>()?.replaces.as_ref()?;
-        let behind = Failure::new(Code::NotUnderstood, "manager m2 is behind");
-        Some(Box::new(Err::<CreateServiceResponse, _>(behind)))
-    }));
-    script
-}
 
 #[test]
 fn a_service_that_becomes_a_job_is_made_anew() {
@@ -52,25 +42,6 @@ fn a_service_that_becomes_a_job_is_made_anew() {
 }
 
 #[test]
-fn managers_that_foresee_no_removal_are_asked_for_the_rest() {
-    let old = || {
-        with(service("shop_old", "shop", 81)).answer(|request: &ForecastRequest| {
-            match request.change {
-                Some(Change::Remove(_)) => {
-                    Err(Failure::new(Code::InvalidField, "field `change`: is missing"))
-                }
-                _ => Ok(ForecastResponse { started: 1, changes: 1, ..Default::default() }),
-            }
-        })
-    };
-    let (ran, _manager) = run(old(), WEB, &["deploy", "--dry-run", "--prune"]);
-    assert!(ran.code == 0 && ran.out.contains("1 to start"), "{} {}", ran.out, ran.err);
-    assert!(ran.err.contains("without services that are removed"), "{}", ran.err);
-    let (ran, _manager) = run(old(), WEB, &["deploy", "--dry-run"]);
-    assert!(ran.code == 0 && !ran.err.contains("without services"), "{}", ran.err);
-}
-
-#[test]
 fn whoever_ends_a_deploy_finds_the_service_that_is_made_anew() {
     let name =
         "commands::stack::tests::anew::whoever_ends_a_deploy_finds_the_service_that_is_made_anew";
@@ -82,8 +53,9 @@ fn whoever_ends_a_deploy_finds_the_service_that_is_made_anew() {
     };
     let before = stored(specs(&text("replicated")).remove(0));
     for (signal, code) in [(Signal::TERM, 143), (Signal::HUP, 129), (Signal::INT, 0)] {
-        let script = older(with(before.clone()));
-        let script = script.answer(move |_: &RemoveServiceRequest| {
+        let mut script = with(before.clone());
+        script.own.push(Box::new(move |request| {
+            request.downcast_ref::<CreateServiceRequest>()?.replaces.as_ref()?;
             kill_process(getpid(), signal).unwrap();
             // On a busy machine it takes a moment until some thread has taken it.
             while std::fs::read_to_string("/proc/self/status")
@@ -92,14 +64,13 @@ fn whoever_ends_a_deploy_finds_the_service_that_is_made_anew() {
                 .any(|line| line.starts_with("ShdPnd:") && line.contains(['1', '2', '4']))
             {
             }
-            Ok(RemoveServiceResponse::default())
-        });
+            None
+        }));
         let (ran, manager) = run(script, &text("replicated-job"), &["deploy"]);
         assert_eq!(ran.code, code, "{}", ran.err);
         assert!(ran.err.contains("service shop_a is created"), "{}", ran.err);
         assert!(ran.err.contains("service shop_b is created"), "{}", ran.err);
-        let asked = manager.sent::<CreateServiceRequest>();
-        assert_eq!(asked.iter().filter(|request| request.replaces.is_none()).count(), 2);
+        assert_eq!(manager.sent::<CreateServiceRequest>().len(), 2);
     }
 }
 
@@ -162,34 +133,14 @@ fn a_service_is_removed_only_if_the_managers_take_the_new_one() {
         run(script, &text("global"), &["deploy", "--detach"])
     };
 
-    let foreseen = |code, why: &str| {
-        Script::default().refuse::<ForecastRequest, ForecastResponse>(Failure::new(code, why))
-    };
     let no_disk = || Failure::new(Code::Internal, "no disk");
 
     // In one step nothing is lost.
     let (ran, manager) = deploy(refuse_new(Script::default(), no_disk()));
     assert!(ran.code == 1 && ran.err.contains("no disk"), "{}", ran.err);
-    assert!(!ran.err.contains("is removed, and the next deploy"), "{}", ran.err);
     assert!(manager.sent::<RemoveServiceRequest>().is_empty());
 
-    let refused = foreseen(Code::InvalidField, "volume `shop_d` is on one node");
-    let (ran, manager) = deploy(older(refused));
-    assert!(ran.code == 1 && ran.err.contains("is on one node"), "{}", ran.err);
-    assert!(manager.sent::<RemoveServiceRequest>().is_empty());
-
-    // All but the mode is as it should be.
-    let immutable = || foreseen(Code::Immutable, "field `mode` cannot be changed");
-    let (ran, manager) = deploy(older(immutable()));
+    let (ran, _manager) = deploy(Script::default());
     assert!(ran.code == 0 && ran.err.contains("made anew, and away meanwhile"), "{}", ran.err);
     assert!(ran.err.contains("without the data of volume shop_d, which stays"), "{}", ran.err);
-    assert_eq!(manager.sent::<RemoveServiceRequest>().len(), 1);
-    assert_eq!(manager.sent::<CreateServiceRequest>().len(), 2);
-
-    let (ran, _manager) = deploy(older(refuse_new(immutable(), no_disk())));
-    assert!(
-        ran.code == 1 && ran.err.contains("no disk; the old service is removed"),
-        "{}",
-        ran.err
-    );
 }

@@ -2,12 +2,12 @@
 
 use cluster_pb::control::v1::dependency::Condition;
 use cluster_pb::control::v1::{
-    CreateServiceRequest, CreateServiceResponse, Dependency, GetServiceRequest, GetServiceResponse,
+    CreateServiceRequest, Dependency, GetServiceRequest, GetServiceResponse,
     ListQueuedChangesRequest, ListQueuedChangesResponse, QueuedChange, RemoveServiceRequest,
     UpdateServiceRequest, WatchServiceResponse, WithdrawQueuedChangesRequest,
 };
 use cluster_pb::types::v1 as pb;
-use cluster_wire::{Code, Failure};
+use cluster_wire::Failure;
 
 use super::{WEB, run, service, specs, stored, with};
 use crate::testing;
@@ -138,21 +138,6 @@ fn comparisons_warn_of_what_is_queued() {
             run(Script { queue: vec![queued_app("")], ..Script::default() }, CHAIN, words);
         assert!(ran.err.contains("is healthy; a deploy withdraws that change"), "{}", ran.err);
     }
-}
-
-#[test]
-fn without_a_queue_the_deploy_waits_itself() {
-    let mut script = watching("running");
-    script.own.push(Box::new(|request| {
-        request.downcast_ref::<CreateServiceRequest>()?.after.first()?;
-        let behind = Failure::new(Code::NotUnderstood, "manager m2 is behind");
-        Some(Box::new(Err::<CreateServiceResponse, _>(behind)))
-    }));
-    let (ran, manager) = run(script, CHAIN, &["deploy", "--detach"]);
-    assert_eq!(ran.code, 0, "{}", ran.err);
-    assert_eq!(created(&manager).last(), Some(&("shop_app".to_owned(), vec![])));
-    let at = |text| ran.err.find(text).unwrap_or_else(|| panic!("{text}: {}", ran.err));
-    assert!(at("shop_db converged") < at("shop_app is created"));
 }
 
 #[test]

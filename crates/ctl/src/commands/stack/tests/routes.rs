@@ -1,12 +1,7 @@
 //! Deploys of files with routes.
 
-use cluster_model::ClusterVersion;
-use cluster_pb::control::v1::{
-    GetServiceRequest, ListServicesRequest, ListServicesResponse, UpdateIngressSettingsRequest,
-    UpdateIngressSettingsResponse,
-};
+use cluster_pb::control::v1::{GetServiceRequest, ListServicesRequest, ListServicesResponse};
 use cluster_values::route::written;
-use cluster_wire::Code;
 
 use super::*;
 
@@ -97,24 +92,9 @@ fn routes_that_cannot_be_are_refused_before_anything_changes() {
 }
 
 #[test]
-fn while_a_manager_is_older_labels_stay_labels() {
-    let older = || {
-        let failure = Failure::new(Code::NotUnderstood, "manager m2 is older");
-        Script::default()
-            .refuse::<UpdateIngressSettingsRequest, UpdateIngressSettingsResponse>(failure)
-    };
-    for (script, has_routes) in [
-        (Script::default(), true),
-        (older(), false),
-        (Script { understands: Some(ClusterVersion::V0_2), ..Script::default() }, false),
-    ] {
-        let (ran, manager) = run(script, LABELLED, &["deploy", "--detach"]);
-        let created = manager.sent::<CreateServiceRequest>();
-        assert_eq!((ran.code, created[0].routing.is_some()), (0, has_routes), "{}", ran.err);
-    }
-    let (ran, manager) = run(older(), &file("", "x-routes: [a.test]"), &["deploy", "--detach"]);
-    assert!(ran.err.contains("E0310") && manager.sent::<CreateServiceRequest>().is_empty());
-    assert_eq!(run(older(), WEB, &["deploy", "--detach"]).0.code, 0);
+fn traefik_labels_become_routes() {
+    let (ran, manager) = run(Script::default(), LABELLED, &["deploy", "--detach"]);
+    assert!(manager.sent::<CreateServiceRequest>()[0].routing.is_some(), "{}", ran.err);
 }
 
 #[test]

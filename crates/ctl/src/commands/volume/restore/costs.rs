@@ -2,6 +2,7 @@
 
 use cluster_client::Error;
 use cluster_pb::control::v1::VolumePart;
+use cluster_wire::states::{CopyStatus, HasState};
 
 use super::Args;
 use super::earlier::{Earlier, Target};
@@ -112,7 +113,7 @@ fn of_away_home(args: &Args, target: &Target) -> Result<Vec<String>, Error> {
             "Nobody waits for {home}: if a task still runs there, two of them write at once."
         ));
     }
-    costs.extend(part.second.iter().filter(|second| second.state != "filling").map(|second| {
+    costs.extend(part.second.iter().filter(|second| !second.is(CopyStatus::Filling)).map(|second| {
         format!(
             "Its second copy on {} may be newer: `clusterctl volume takeover {shown}` goes on with that instead.",
             second.node

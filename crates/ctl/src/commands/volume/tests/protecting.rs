@@ -7,7 +7,6 @@ use cluster_pb::control::v1::{
     UpdateVolumeRequest, VolumePart,
 };
 use cluster_pb::types::v1::VolumeProtection;
-use cluster_wire::{Code, Failure};
 use serde_json::Value;
 
 use super::story::{NOW_MS, backup, ended, has, on_btrfs, second, story, two_copies};
@@ -202,24 +201,17 @@ fn the_first_target_comes_with_a_word_about_the_key() {
 
 #[test]
 fn earlier_managers_are_asked_for_nothing_that_they_would_ignore() {
-    let earlier = || {
-        let unknown = Failure::new(Code::OlderManager, "no such call");
-        Script { understands: Some(ClusterVersion::V0_2), ..volumes(part()) }
-            .refuse::<GetDataSettingsRequest, GetDataSettingsResponse>(unknown)
-    };
+    let earlier = || Script { understands: Some(ClusterVersion::V0_2), ..volumes(part()) };
     for line in [
         "volume create --copies 2 db",
         "volume create --from worker-2:/srv/db --live db",
-        "volume update --copies 2 db",
-        "volume restore db",
-        "volume takeover db",
         "service create --mount source=db,target=/d,copies=2 web:1",
     ] {
         let (ran, manager) = run(earlier(), &words(line));
         assert!(ran.code == 1 && ran.err.contains("earlier release"), "{line}: {}", ran.err);
         assert!(manager.sent::<CreateVolumeRequest>().is_empty());
     }
-    for line in ["cluster info", "volume ls", "volume update --label-add a=b db"] {
+    for line in ["volume ls", "volume update --label-add a=b db"] {
         let (ran, _manager) = run(earlier(), &words(line));
         assert_eq!((ran.code, ran.err.as_str()), (0, ""), "{line}");
     }

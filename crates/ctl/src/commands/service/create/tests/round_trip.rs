@@ -143,8 +143,6 @@ fn through_compose_file(root: &Node) -> pb::ServiceSpec {
         volumes: &BTreeSet::new(),
         services: &[],
         prunes: false,
-        knows_routes: true,
-        serves_docker: true,
         allows_writable_secrets: true,
     };
     stack::read(&load_compose(emit(root)), &surroundings).unwrap().services.remove(0).spec

@@ -7,6 +7,7 @@ use cluster_compose::stack::StackService;
 use cluster_pb::control::v1::{QueuedChange, WithdrawQueuedChangesRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_wire::Code;
+use cluster_wire::states::{HasState, RolloutKind};
 
 use super::Deploy;
 use super::wait::interrupted;
@@ -183,6 +184,7 @@ fn is_made(member: &StackService, written: &Written, now: &pb::Service) -> bool 
     };
     let wanted = pb::ServiceSpec { replicas: spec.replicas, ..wanted(member, Some(now), |_| true) };
     // The wait for the service reports a rollback.
-    let is_rolled_back = now.rollout.as_ref().is_some_and(|rollout| rollout.kind == "rollback");
+    let is_rolled_back =
+        now.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutKind::Rollback));
     is_rolled_back || check::is_same(spec, &wanted)
 }

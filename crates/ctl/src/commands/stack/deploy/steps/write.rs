@@ -6,7 +6,6 @@ use cluster_client::{Error, Exit};
 use cluster_compose::stack::{Resolve, StackService, StoredFile};
 use cluster_model::registry::repository;
 use cluster_pb::control::v1 as control;
-use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
 use cluster_values::secrets::kind_number;
 use cluster_wire::Code;
@@ -230,47 +229,15 @@ impl Deploy<'_> {
         Ok(())
     }
 
-    /// The new service takes the place of the old one at once, or nothing changes.
+    /// Replaces a service atomically, and retries during an election. If an attempt succeeded without a response, the
+    /// old service is gone or the name is taken, and the caller compares the new service like any existing one.
     async fn replace(
         &mut self,
         old: &pb::Service,
-        request: control::CreateServiceRequest,
+        mut request: control::CreateServiceRequest,
     ) -> Result<control::CreateServiceResponse, Error> {
-        let replaces = control::ReplacedService { id: old.id.clone(), version: old.version };
-        let at_once = control::CreateServiceRequest { replaces: Some(replaces), ..request.clone() };
-        match self.create_in_place(at_once).await {
-            Err(error)
-                if is_unknown(&error) && request.after.is_empty() && request.routing.is_none() =>
-            {
-                self.replace_in_two_steps(old, request).await
-            }
-            done => done,
-        }
-    }
-
-    /// For managers that cannot do it in one.
-    async fn replace_in_two_steps(
-        &mut self,
-        old: &pb::Service,
-        request: control::CreateServiceRequest,
-    ) -> Result<control::CreateServiceResponse, Error> {
-        self.ask_before_removal(old, request.spec.clone()).await?;
-        let (service, version) = (old.id.clone(), Some(old.version));
-        self.client.remove_service(control::RemoveServiceRequest { service, version }).await?;
-        self.create_in_place(request).await.map_err(|error| {
-            let message = format!(
-                "{error}; the old service is removed, and the next deploy makes the new one"
-            );
-            Error { message, ..error }
-        })
-    }
-
-    /// While managers change their leader, it is asked for again. If one of them did so unheard, the old service is
-    /// gone or the name is taken, and the service is compared like any that is there.
-    async fn create_in_place(
-        &mut self,
-        request: control::CreateServiceRequest,
-    ) -> Result<control::CreateServiceResponse, Error> {
+        request.replaces =
+            Some(control::ReplacedService { id: old.id.clone(), version: old.version });
         let since = Instant::now();
         loop {
             let error = match self.client.create_service(request.clone()).await {
@@ -283,27 +250,6 @@ impl Deploy<'_> {
             }
             self.client.leave_manager();
             tokio::time::sleep(RETRY_PAUSE).await;
-        }
-    }
-
-    /// Whether the managers would take the new service, asked before the old one is removed. They look at the mode last:
-    /// who is told that it cannot be changed would be refused for nothing else.
-    async fn ask_before_removal(
-        &mut self,
-        service: &pb::Service,
-        spec: Option<pb::ServiceSpec>,
-    ) -> Result<(), Error> {
-        let change = Change::Update(control::UpdateServiceRequest {
-            id: service.id.clone(),
-            version: service.version,
-            spec,
-            keep_tag: true,
-            ..Default::default()
-        });
-        let request = control::ForecastRequest { change: Some(change), then: Vec::new() };
-        match self.client.forecast(request).await {
-            Err(error) if error.code != Some(Code::Immutable) => Err(error),
-            _ => Ok(()),
         }
     }
 
@@ -376,11 +322,6 @@ impl Deploy<'_> {
         }
         spec
     }
-}
-
-/// A manager, or one of the others, is of a release that does not know what was asked.
-pub fn is_unknown(error: &Error) -> bool {
-    matches!(error.code, Some(Code::OlderManager | Code::NotUnderstood))
 }
 
 /// A service that was updated and rolled back has its old revision, but another rollout.
