@@ -101,12 +101,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the exit code of an agent that ended, as the node's init process recorded it in its exit file.
-    pub fn agent_exit_code(&self) -> Option<u8> {
-        let Self::Ended { how, .. } = self else { return None };
-        how.strip_prefix("exited with code ")?.parse().ok()
-    }
-
     pub(crate) fn file(doing: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::File { doing, path: path.into(), source }
     }

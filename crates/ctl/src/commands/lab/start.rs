@@ -57,13 +57,10 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
     }
 }
 
-/// The exit code of a manager or worker that was removed from the cluster.
-const EXIT_REMOVED: u8 = 4;
-
 fn explained(lab: &Lab, ended: &cluster_lab::Error) -> Error {
     let error = explain(ended);
     match ended {
-        cluster_lab::Error::Ended { node, .. } if ended.agent_exit_code() == Some(EXIT_REMOVED) => {
+        cluster_lab::Error::Ended { node, is_removed: true, .. } => {
             let again = format!("clusterctl lab start --name {} --new-disk {node}", lab.name());
             error.hint(format!("`{again}` makes it join as a new node"))
         }
