@@ -79,7 +79,13 @@ pub enum Error {
     NodeInit { node: String, reason: String },
 
     #[error("{node} was switched on, but its agent {how}: {why}")]
-    Ended { node: String, how: String, why: String },
+    Ended {
+        node: String,
+        how: String,
+        why: String,
+        /// The agent's exit code says that the node is no longer a member of the cluster.
+        is_removed: bool,
+    },
 
     #[error("{node} is still a member of the cluster, and its disk holds data: `{removal}` first")]
     StillMember { node: String, removal: String },

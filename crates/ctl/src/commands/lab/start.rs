@@ -60,7 +60,7 @@ pub fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> {
 fn explained(lab: &Lab, ended: &cluster_lab::Error) -> Error {
     let error = explain(ended);
     match ended {
-        cluster_lab::Error::Ended { node, why, .. } if why.contains("removed from the cluster") => {
+        cluster_lab::Error::Ended { node, is_removed: true, .. } => {
             let again = format!("clusterctl lab start --name {} --new-disk {node}", lab.name());
             error.hint(format!("`{again}` makes it join as a new node"))
         }
