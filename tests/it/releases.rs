@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicBool;
 
 use cluster_identity::Context;
 use cluster_lab::{Place, Role};
-use cluster_tests::cluster::{PATIENTLY, SOON};
+use cluster_tests::cluster::{HANG_TIMEOUT, PATIENTLY, SOON};
 use cluster_tests::released::{self, link};
 use cluster_tests::{Cluster, Ran, Traffic, install, until};
 
@@ -86,11 +86,30 @@ fn upgrade_managers_together(cluster: &Cluster, managers: &[String]) {
 }
 
 /// A service whose replicas have data must come up whichever programs are new by now.
-fn begins_with_volume(cluster: &Cluster, name: &str) -> BTreeSet<String> {
-    let mount = format!("type=volume,source={name},target=/data");
-    let line = ["service", "create", "--detach", "--name", name, "--replicas", "2"];
-    cluster.good(&[&line[..], &PATIENTLY, &["--mount", &mount, "web:1"]].concat());
-    ids(&cluster.wait_running(name, 2, SOON))
+fn begins_with_volume(cluster: &Cluster, programs: &Path, name: &str) -> BTreeSet<String> {
+    create(
+        cluster,
+        programs,
+        name,
+        2,
+        &["--mount", &format!("type=volume,source={name},target=/data")],
+    )
+}
+
+/// Creates a service with the `clusterctl` in `programs`, and returns the ids of its running tasks.
+fn create(
+    cluster: &Cluster,
+    programs: &Path,
+    name: &str,
+    replicas: usize,
+    options: &[&str],
+) -> BTreeSet<String> {
+    let line =
+        ["service", "create", "--detach", "--name", name, "--replicas", &replicas.to_string()];
+    let line = [&line[..], &PATIENTLY, options, &["web:1"]].concat();
+    let ran = cluster.ctl_of(programs, Place::Client, &cluster.lab().client_context_file(), &line);
+    assert_eq!(ran.code, 0, "{ran:?}");
+    ids(&cluster.wait_running(name, replicas, HANG_TIMEOUT))
 }
 
 fn is_upgraded(release: &str) {
@@ -98,8 +117,8 @@ fn is_upgraded(release: &str) {
     let new = install::bin_dir();
     let programs = install::lab_base().join(format!("programs-of-{release}"));
     let cluster = old_cluster(&programs, &old);
-    let tasks = cluster.serve_web_patiently(4);
-    let mut with_data = vec![("before", begins_with_volume(&cluster, "before"))];
+    let tasks = create(&cluster, &old, "web", 4, &["--publish", "80:80"]);
+    let mut with_data = vec![("before", begins_with_volume(&cluster, &old, "before"))];
     let workers = cluster.workers();
     let everywhere: Vec<IpAddr> = workers.iter().map(|(_, address)| *address).collect();
     for address in &everywhere {
@@ -144,7 +163,7 @@ fn is_upgraded(release: &str) {
         cluster.good(&create_with_option);
         // Workers of 0.1.0 cannot run tasks with new volumes.
         if release != "0.1.0" {
-            with_data.push(("managers", begins_with_volume(&cluster, "managers")));
+            with_data.push(("managers", begins_with_volume(&cluster, &new, "managers")));
         }
         link(&programs, &["cluster-worker", "cluster-shim"], &new);
         for (worker, address) in &workers {
@@ -158,7 +177,7 @@ fn is_upgraded(release: &str) {
             let failed = failures(&traffic.stop());
             assert_eq!(failed, Vec::<String>::new(), "while {worker} was upgraded");
             if workers.last().is_none_or(|(last, _)| last != worker) {
-                with_data.push(("halfway", begins_with_volume(&cluster, "halfway")));
+                with_data.push(("halfway", begins_with_volume(&cluster, &new, "halfway")));
             }
         }
     });
@@ -167,7 +186,7 @@ fn is_upgraded(release: &str) {
     let after = servers(&cluster);
     let same = before.iter().all(|(server, started)| after.get(server) == Some(started));
     assert!(same, "a container was restarted: {before:?} became {after:?}");
-    assert_eq!(ids(&cluster.running("web")), ids(&tasks), "a task was replaced");
+    assert_eq!(ids(&cluster.running("web")), tasks, "a task was replaced");
     for (name, tasks) in with_data {
         assert_eq!(ids(&cluster.running(name)), tasks, "a task of {name} was replaced");
     }

@@ -79,14 +79,11 @@ fn frozen(file: &str, now: &[(String, Vec<u8>)]) -> BTreeMap<String, Vec<u8>> {
     frozen
 }
 
-/// Encodes the samples for a cluster of this version. The one named `by` has a user.
+/// Encodes the samples for a cluster of this version.
 fn encoded_samples(version: ClusterVersion) -> Vec<(String, Envelope, Vec<u8>)> {
     let encode = |(name, body): (String, Command)| {
-        let mut envelope = Envelope::from(body);
+        let mut envelope = samples::envelope(&name, body);
         envelope.version = envelope.version.max(version);
-        if name == "by" {
-            (envelope.user, envelope.at_ms) = ("anna".into(), Some(samples::AT_MS));
-        }
         let bytes = format::encode_command(&envelope).unwrap();
         (name, envelope, bytes)
     };

@@ -16,6 +16,8 @@ use super::node::RaftNode;
 use super::propose::{Failure, call_failure};
 use super::types::Node;
 
+const VERSION_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
+
 /// A manager of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
@@ -134,11 +136,25 @@ impl RaftNode {
         if known.is_some_and(|member| member.voter) {
             return Ok(self.view().applied_index);
         }
-        self.teach(id, address).await?;
+        // An older program stops at the first entry that it cannot read, and would never catch up.
+        let is_older = async {
+            loop {
+                tokio::time::sleep(VERSION_POLL_INTERVAL).await;
+                if self.check_new_voter(id).is_err() {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            taught = self.teach(id, address) => taught?,
+            () = is_older => {}
+        }
         if let Err(reason) = self.check_new_voter(id) {
             // It stays no member, not even one that only listens.
             let forget = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
             let _ = self.change(forget, false, self.timing().majority).await;
+            // It may be upgraded before it tries again.
+            self.peer_versions().forget(id);
             return Err(Failure::NotDone(reason));
         }
         if learner {

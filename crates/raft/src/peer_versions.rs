@@ -57,6 +57,10 @@ impl PeerVersions {
         lock(&self.others).insert(id, PeerVersion::Reported(version.into()));
     }
 
+    pub(crate) fn forget(&self, id: NodeId) {
+        lock(&self.others).remove(&id.0);
+    }
+
     /// Records the versions that the leader sent.
     pub(crate) fn record_all(&self, versions: &BTreeMap<u64, u32>) {
         let others = versions.iter().filter(|(id, _)| **id != self.own_id.0);

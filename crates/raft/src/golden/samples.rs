@@ -26,7 +26,7 @@ use cluster_model::secrets::{Content, FileKind};
 use cluster_model::security::{CaPhase, NewCa, Secure};
 use cluster_model::spec::{Resources, Strategy};
 use cluster_model::task::{Observed, PendingReason, Reason};
-use cluster_model::{ClusterId, NetworkId, NodeId, ServiceId, State, TaskId};
+use cluster_model::{ClusterId, Envelope, NetworkId, NodeId, ServiceId, State, TaskId};
 
 use plans::{change_name, changes, create_tasks, new_task, report, reports};
 use services::{
@@ -36,7 +36,7 @@ use services::{
 const SERVICE: ServiceId = ServiceId(100);
 const NODE: NodeId = NodeId(11);
 const TASK: TaskId = TaskId(1000);
-pub(super) const AT_MS: u64 = 1_700_000_000_000;
+const AT_MS: u64 = 1_700_000_000_000;
 
 pub(super) fn commands() -> Vec<(String, Command)> {
     let mut all: Vec<(String, Command)> = [
@@ -116,6 +116,16 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         all.push((name, Command::Plan { at_ms: AT_MS, changes: vec![change] }));
     }
     all
+}
+
+/// Wraps a sample in its envelope. Only the sample named `by` has a user.
+pub(super) fn envelope(name: &str, command: Command) -> Envelope {
+    let envelope = Envelope::from(command);
+    if name == "by" {
+        Envelope { user: "anna".into(), at_ms: Some(AT_MS), ..envelope }
+    } else {
+        envelope
+    }
 }
 
 /// One of each kind.

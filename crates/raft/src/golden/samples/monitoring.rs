@@ -254,7 +254,8 @@ pub fn commands() -> Vec<(&'static str, Command)> {
 pub fn state() -> State {
     let mut state = super::data::state();
     for (index, (name, command)) in (FIRST_INDEX..).zip(story()) {
-        let outcome = cluster_model::apply(&mut state, index, &command);
+        let outcome =
+            cluster_model::apply_entry(&mut state, index, &super::envelope(name, command));
         outcome.reply.unwrap_or_else(|refusal| panic!("{index} {name}: {refusal}"));
     }
     state
