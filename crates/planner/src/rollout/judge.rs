@@ -31,7 +31,10 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
     let Some(read) = &view.service.rollout else { return };
     match read.state {
         RolloutState::Running | RolloutState::AwaitingPromotion => {}
-        RolloutState::PausedByUser | RolloutState::Paused | RolloutState::Completed => return,
+        RolloutState::PausedByUser | RolloutState::Paused => {
+            return record_paused_progress(view, read, steps);
+        }
+        RolloutState::Completed => return,
     }
     let mut rollout = read.clone();
     if read.progress_at_ms == 0 {
@@ -68,6 +71,16 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut Steps) {
         }
     }
     write(view, rollout, steps);
+}
+
+/// Slots that began to move before a pause still finish. Their settle time counts from the recorded progress: without
+/// the record, every pass would see the new task as ready just now, and the old task would never stop.
+fn record_paused_progress(view: &StageView<'_>, read: &Rollout, steps: &mut Steps) {
+    let done = view.survey().done.max(read.done);
+    // A pause by a user clears the time of the last progress.
+    if done > read.done || read.progress_at_ms == 0 {
+        write(view, Rollout { done, progress_at_ms: view.now_ms, ..read.clone() }, steps);
+    }
 }
 
 fn write(view: &StageView<'_>, rollout: Rollout, steps: &mut Steps) {

@@ -1,7 +1,7 @@
 //! Start first: the old task serves until the new one does.
 
 use cluster_model::spec::{Amount, Order, PortSpec};
-use cluster_model::{Availability, NodeId, Observed, Reason, RolloutState, ServiceId, Task};
+use cluster_model::{Availability, NodeId, Observed, Reason, RolloutState, ServiceId, Steer, Task};
 
 use crate::world::{BAD, CRASH, LEASE_MS, MIB, UNREADY, World, spec};
 
@@ -218,4 +218,39 @@ fn a_scale_down_removes_both_and_a_drain_is_not_held_by_either() {
     world.healed = true;
     world.settle_through_waits();
     assert_eq!((world.serving(web, 2), world.holders(web).len()), (1, 1));
+}
+
+#[test]
+fn paused_rollout_stops_the_old_task_after_the_new_one_has_settled() {
+    for (by_user, ready_before_pause) in [(true, false), (true, true), (false, false)] {
+        let case = format!("by user: {by_user}, ready before the pause: {ready_before_pause}");
+        let (mut world, web) = world(3, 2);
+        world.update(web, |spec| {
+            spec.task.container.image = UNREADY.into();
+            spec.update.monitor_ms = 500;
+            spec.update.parallelism = Amount::Count(if by_user { 1 } else { 2 });
+        });
+        // A task that ends counts as a failure only within the monitor time.
+        world.live(if by_user { 2_000 } else { 300 });
+        if ready_before_pause {
+            world.healed = true;
+            world.settle();
+        }
+        let state = if by_user {
+            world.steer(web, Steer::Pause).expect("paused");
+            RolloutState::PausedByUser
+        } else {
+            let failing = beside(&world, web)[1].id;
+            world.ends(failing, Observed::Failed);
+            RolloutState::Paused
+        };
+        world.plan();
+        world.healed = true;
+        world.live(400);
+        assert_eq!((world.serving(web, 1), world.serving(web, 2)), (2, 1), "{case}");
+        world.live(200);
+        assert_eq!((world.serving(web, 1), world.serving(web, 2)), (1, 1), "{case}");
+        world.settle_through_waits();
+        assert_eq!((world.rollout(web).state, world.rollout(web).done), (state, 1), "{case}");
+    }
 }
