@@ -41,9 +41,12 @@ pub async fn run(args: &Args, invocation: &mut Invocation) -> Result<(), Error> 
     if args.show.quiet {
         return invocation.printer.data(&view.id);
     }
-    let request = GetIngressSettingsRequest { stale: args.show.stale };
-    view.ingress = client.get_ingress_settings(request).await?.into();
-    add_data(&mut view, args.show.stale, &mut client).await?;
+    // Users run this command to find out whether their managers are too old.
+    if client.knows_routes() {
+        let request = GetIngressSettingsRequest { stale: args.show.stale };
+        view.ingress = client.get_ingress_settings(request).await?.into();
+        add_data(&mut view, args.show.stale, &mut client).await?;
+    }
     let mut warning_details = Vec::new();
     if client.lists_warnings() {
         match client.list_warnings(ListWarningsRequest { stale: args.show.stale }).await {
